@@ -162,6 +162,9 @@ pub fn load(path: Option<&Path>, key_path: &Path) -> (PoolPasswd, Vec<String>) {
     let is_unreadable = matches!(&content, Some((_, Err(error))) if error.kind() != ErrorKind::NotFound);
     let (mut found, mut notes) = match content {
         Some((path, Ok(content))) => PoolPasswd::parse(&content, &path.display().to_string(), key.as_ref()),
+        Some((path, Err(error))) if error.kind() == ErrorKind::InvalidData => {
+            (PoolPasswd::default(), vec![format!("{}: {error}", path.display())])
+        }
         // The file is optional.
         Some((path, Err(error))) => {
             log!(Debug1, "could not read passwords from {}: {error}", path.display());
@@ -203,7 +206,8 @@ impl PoolPasswd {
         (!new.is_unreadable()).then_some(new)
     }
 
-    fn is_unreadable(&self) -> bool {
+    /// True if the file exists, but could not be read.
+    pub fn is_unreadable(&self) -> bool {
         self.source.as_ref().is_some_and(|source| source.is_unreadable)
     }
 

@@ -27,7 +27,9 @@ pub(super) fn password(path: &Path, fields: &[&str]) -> Option<String> {
         );
         return None;
     }
-    let password = find(&user_file::read_text(path).unwrap_or_default(), fields)?;
+    let text = user_file::read_text(path)
+        .inspect_err(|error| eprintln!("WARNING: could not read password file \"{shown}\": {error}"));
+    let password = find(&text.ok()?, fields)?;
     if user_file::is_garbled(&password) {
         eprintln!("WARNING: the password for {} in \"{shown}\" is not UTF-8", fields.join(":"));
         return None;

@@ -110,6 +110,78 @@ fn files_of_users_are_read_as_saved() {
     });
 }
 
+/// A configuration, and each file with rules or users that it needs.
+const SITE: [(&str, &str); 7] = [
+    (
+        "main.conf",
+        "backend_hostname0 = 'db'\nenable_pool_hba = on\nrest_api_enabled = on\nrest_api_auth_file = 'rest_users'\n\
+         include 'more.conf'\n",
+    ),
+    ("more.conf", "max_pool = 3\n"),
+    ("pool_hba.conf", "local all \"'odd'\",o'brien peer map=staff\n"),
+    ("pool_ident.conf", "staff root app\n"),
+    ("pool_passwd", "ann:secret\n"),
+    ("pcp.conf", "ann:e627748cbde4b7f6884323adf5981000\n"),
+    ("rest_users", "# nobody\n"),
+];
+
+/// Runs `-t` for [`SITE`], in which one file is replaced.
+fn test_site(changed: &str, content: impl AsRef<[u8]>) -> tools::CommandOutput {
+    let dir = process::server_dir("saved");
+    SITE.iter().for_each(|(name, text)| write_private(&dir.path().join(name), text));
+    write_private(&dir.path().join(changed), content);
+    tools::run(Command::new(program()).arg("-tf").arg(dir.path().join("main.conf")))
+}
+
+#[test]
+fn test_prints_the_warnings_of_each_reader() {
+    let clean = test_site("unused", "").succeeded().err;
+    assert!(!clean.contains(":1:"), "{clean}");
+    for (name, line, warning) in [
+        ("pcp.conf", "ann:secret", "password is not an MD5"),
+        ("rest_users", "ann", ""),
+        ("pool_passwd", "ann", "line has no"),
+        ("pool_hba.conf", "local all 'guest' reject", "the quotes of 'guest' are a part of the name"),
+        ("pool_hba.conf", "local “shop” all reject", "the quotes of “shop”"),
+        (
+            "pool_hba.conf",
+            "local all guest\u{a0} reject",
+            "the name \"guest\\u{a0}\" has an invisible character",
+        ),
+        ("pool_ident.conf", "staff 'root' app", "the quotes of 'root'"),
+    ] {
+        let told = test_site(name, line).succeeded().err;
+        assert!(told.contains(&format!("{name}:1: {warning}")), "{line}: {told}");
+    }
+}
+
+#[test]
+fn utf16_is_named_as_the_cause() {
+    let cause = "the file is UTF-16; save it as UTF-8";
+    let utf16 = |text: &str| text.encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<_>>();
+    for (name, text) in SITE {
+        for mark in ["\u{feff}", ""] {
+            let tested = test_site(name, utf16(&format!("{mark}{text}")));
+            let is_named = tested.err.lines().any(|line| line.contains(name) && line.contains(cause));
+            assert!(!tested.ok && is_named, "{name}: {}", tested.err);
+        }
+    }
+
+    let dir = process::server_dir("saved");
+    let [file, ini, conf] = ["file", "pgbouncer.ini", "main.conf"].map(|name| dir.path().join(name));
+    write_private(&file, utf16("\u{feff}[databases]\n"));
+    process::write(&ini, "[databases]\n* =\n[pgbouncer]\nauth_file = file\n");
+    process::write(&conf, "backend_hostname0 = 'db'\nssl = on\nssl_cert = 'file'\nssl_key = 'file'\n");
+    for told in [
+        printed(Command::new(program()).arg("--migrate").arg(&file)),
+        printed(Command::new(program()).arg("--migrate").arg(&file).arg("--profile=recommended")),
+        printed(Command::new(program()).arg("--migrate").arg(&ini)),
+        printed(Command::new(program()).arg("-tf").arg(&conf)),
+    ] {
+        assert!(told.contains(cause), "{told}");
+    }
+}
+
 #[test]
 fn files_of_pgbouncer_are_read_as_saved() {
     let dir = process::server_dir("saved");
@@ -165,6 +237,8 @@ fn files_of_the_tools_are_read_as_saved() {
     wait::until_true("the REST API", || log_in().starts_with("Logged in"));
     check(&settings, &clean, &[], "Logged in", log_in);
     check(&passwords, &format!("{password}\n"), &[COMMENT, BLANKS], "Logged in", log_in);
+    write_private(&passwords, b"\xff\xfea\0");
+    assert!(log_in().contains("is UTF-16"), "{}", log_in());
 
     let hash = auth::md5::stored_password("ann", "secret");
     check(&passwords, "ann:secret\n", &[COMMENT, BLANKS], &hash, || {

@@ -129,6 +129,7 @@ impl Rule {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Hba {
     rules: Arc<Vec<Rule>>,
+    warnings: Arc<Vec<String>>,
 }
 
 /// Reads the file and the files that it includes.
@@ -138,7 +139,14 @@ pub struct Hba {
 pub fn load(path: &Path) -> Result<Hba, String> {
     let text = user_file::read_text(path).map_err(|e| format!("{}: {e}", path.display()))?;
     let beside = |name: &str| path.parent().unwrap_or(Path::new("")).join(name);
-    let mut include = |name: &str| user_file::read_text(&beside(name));
+    let mut maps = String::new();
+    let mut include = |name: &str| {
+        let text = user_file::read_text(&beside(name))?;
+        if name == IDENT_FILE {
+            maps.clone_from(&text);
+        }
+        Ok(text)
+    };
     let list = |name: &str| {
         let mut files = std::fs::read_dir(beside(name))?.collect::<io::Result<Vec<_>>>()?;
         files.retain(|file| !file.path().is_dir());
@@ -146,6 +154,14 @@ pub fn load(path: &Path) -> Result<Hba, String> {
     };
     let mut hba = parse_with_directories(&text, &path.to_string_lossy(), &mut include, &list)
         .map_err(|errors| errors.iter().map(ToString::to_string).collect::<Vec<_>>().join("; "))?;
+    let maps_file = beside(IDENT_FILE).display().to_string();
+    for token::Line { number, fields } in token::lines(&maps) {
+        Arc::make_mut(&mut hba.warnings).extend(token::find_mistakes(
+            &maps_file,
+            number,
+            &fields.unwrap_or_default(),
+        ));
+    }
     for rule in Arc::make_mut(&mut hba.rules) {
         if let Method::OAuth(options) = &mut rule.method
             && let Some(options) = Arc::get_mut(options)
@@ -179,6 +195,7 @@ fn parse_with_directories(
 ) -> Result<Hba, Vec<HbaError>> {
     let mut rules = Vec::new();
     let mut errors = Vec::new();
+    let mut warnings = Vec::new();
     let mut path: Arc<str> = main_file.into();
     include::visit_lines(
         text,
@@ -189,6 +206,10 @@ fn parse_with_directories(
             if *path != *file {
                 path = file.as_str().into();
             }
+            // The options after the address may have secrets, which a warning must not show.
+            if let Ok(fields) = &fields {
+                warnings.extend(token::find_mistakes(&file, line, fields.get(..4).unwrap_or(fields)));
+            }
             match fields.and_then(|fields| rule::parse(Arc::clone(&path), line, &fields, include)) {
                 Ok(rule) => rules.push(rule),
                 Err(text) => errors.push(HbaError { file, line, text }),
@@ -196,7 +217,11 @@ fn parse_with_directories(
         },
     );
     rules.shrink_to_fit();
-    if errors.is_empty() { Ok(Hba { rules: Arc::new(rules) }) } else { Err(errors) }
+    if errors.is_empty() {
+        Ok(Hba { rules: Arc::new(rules), warnings: Arc::new(warnings) })
+    } else {
+        Err(errors)
+    }
 }
 
 impl Hba {
@@ -206,6 +231,11 @@ impl Hba {
         // The client of an OAuth provider keeps the authorities that it has read, and a reload must renew them.
         let has_oauth = self.rules.iter().any(|rule| matches!(rule.method, Method::OAuth(_)));
         if !has_oauth && reloaded == *self { self.clone() } else { reloaded }
+    }
+
+    /// Returns warnings in the form `FILE:LINE: text`, about names in valid lines that will match nobody.
+    pub fn warnings(&self) -> &[String] {
+        &self.warnings
     }
 
     /// Returns the rules in the order of the file.

@@ -25,6 +25,31 @@ impl Token {
     pub(super) fn is_keyword(&self, keyword: &str) -> bool {
         !self.quoted && self.text == keyword
     }
+
+    /// Returns why the name does not match whom its author has meant. PostgreSQL and pgpool-II accept such names, so this is no error.
+    pub(super) fn find_mistake(&self) -> Option<String> {
+        let name = self.text.strip_prefix('+').unwrap_or(&self.text);
+        let is_invisible =
+            |c: char| c.is_whitespace() && !c.is_ascii() || matches!(c, '\u{200b}' | '\u{feff}');
+        if self.quoted {
+            None
+        } else if name.starts_with('\'') || name.starts_with(user_file::FALSE_QUOTES) {
+            Some(format!("the quotes of {} are a part of the name, because only \" quotes a name", self.text))
+        } else {
+            name.contains(is_invisible)
+                .then(|| format!("the name {:?} has an invisible character", self.text))
+        }
+    }
+}
+
+/// Returns a warning for each mistaken name of a line.
+pub(super) fn find_mistakes<'a>(
+    file: &'a str,
+    line: u32,
+    fields: &'a [Field],
+) -> impl Iterator<Item = String> {
+    let mistakes = fields.iter().flatten().filter_map(Token::find_mistake);
+    mistakes.map(move |text| format!("{file}:{line}: {text}"))
 }
 
 /// The names of one field.

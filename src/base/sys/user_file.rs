@@ -1,7 +1,7 @@
 //! Finds and reads the files that users write: the configuration, access rules, passwords and certificates.
 //!
 //! Editors on Windows begin a file with a byte order mark, which would otherwise become a part of the first name. Nothing else is
-//! changed, and no encoding is guessed. Line ends, blanks and comments are a matter of each format.
+//! changed, and UTF-16 is refused, not decoded. Line ends, blanks and comments are a matter of each format.
 #![forbid(unsafe_code)]
 
 use std::path::{Path, PathBuf};
@@ -12,16 +12,33 @@ use zeroize::Zeroizing;
 /// The byte order mark of UTF-8.
 pub const BYTE_ORDER_MARK: &str = "\u{feff}";
 
+/// Characters that word processors and web pages put in the place of quotes.
+pub const FALSE_QUOTES: [char; 10] = ['‘', '’', '‚', '“', '”', '„', '«', '»', '´', '`'];
+
 /// Returns the bytes of a file, without a byte order mark.
 ///
 /// # Errors
-/// The file cannot be read.
+/// The file cannot be read, or is UTF-16.
 pub fn read(path: &Path) -> io::Result<Zeroizing<Vec<u8>>> {
     let mut bytes = Zeroizing::new(fs::read(path)?);
+    refuse_utf16(&bytes)?;
     if bytes.starts_with(BYTE_ORDER_MARK.as_bytes()) {
         bytes.drain(..BYTE_ORDER_MARK.len());
     }
     Ok(bytes)
+}
+
+/// Checks the first bytes of a file. `>` in Windows PowerShell writes UTF-16, and so does Notepad for "Unicode".
+///
+/// # Errors
+/// `InvalidData`: they are the byte order mark of UTF-16, or two of its ASCII characters.
+pub fn refuse_utf16(start: &[u8]) -> io::Result<()> {
+    match start {
+        [0xff, 0xfe, ..] | [0xfe, 0xff, ..] | [1.., 0, 1.., 0, ..] | [0, 1.., 0, 1.., ..] => {
+            Err(io::Error::new(io::ErrorKind::InvalidData, "the file is UTF-16; save it as UTF-8"))
+        }
+        _ => Ok(()),
+    }
 }
 
 /// Reads a file whose comments may have any encoding. The parser must refuse a name or value for which [`is_garbled`] is true.
@@ -32,7 +49,7 @@ pub fn read_text(path: &Path) -> io::Result<String> {
     Ok(String::from_utf8_lossy(&read(path)?).into_owned())
 }
 
-/// True if this part of the result of [`read_text`] was not UTF-8, or has a zero byte, as UTF-16 does.
+/// True if this part of the result of [`read_text`] was not UTF-8, or has a zero byte.
 pub fn is_garbled(text: &str) -> bool {
     text.contains(['\0', char::REPLACEMENT_CHARACTER])
 }

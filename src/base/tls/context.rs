@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::fs::DirEntry;
+use std::io::ErrorKind;
 use std::path::Path;
 
 use openssl::dh::Dh;
@@ -18,6 +19,7 @@ use zeroize::Zeroizing;
 
 use super::{ALPN, Settings, TlsError, key, reasons};
 use crate::ffi::openssl::{TICKET_KEYS, set_dh_auto, set_ticket_keys};
+use crate::sys::user_file;
 
 /// `ALPN` with its length, as sent in the handshake.
 const ALPN_LIST: &[u8] = b"\x0apostgresql";
@@ -44,7 +46,12 @@ fn map_file_error<T>(
     path: &Path,
     result: Result<T, ErrorStack>,
 ) -> Result<T, TlsError> {
-    result.map_err(|e| TlsError::new(parameter, format!("{}: {}", path.display(), reasons(&e))))
+    result.map_err(|e| {
+        // For UTF-16, OpenSSL says only that it has found no start line.
+        let cause = user_file::read(path).err().filter(|error| error.kind() == ErrorKind::InvalidData);
+        let cause = cause.map_or_else(|| reasons(&e), |error| error.to_string());
+        TlsError::new(parameter, format!("{}: {cause}", path.display()))
+    })
 }
 
 fn map_value_error<T>(

@@ -9,7 +9,7 @@ use zeroize::Zeroizing;
 
 use super::failure::Failure;
 use base::sys::shell::quote_if_needed;
-use base::sys::user_file::BYTE_ORDER_MARK;
+use base::sys::user_file::{BYTE_ORDER_MARK, refuse_utf16};
 
 /// Maximum length of a password that servers accept.
 const MAX_PASSWORD_LEN: u64 = 1024;
@@ -37,7 +37,9 @@ pub(super) fn password(path: &Path) -> Result<Zeroizing<String>, Failure> {
     let file = File::open(path).map_err(unreadable)?;
     // The file may be a pipe that stays open, so we read no more than the line.
     let mut line = Zeroizing::new(String::new());
-    BufReader::new(file.take(2 * MAX_PASSWORD_LEN)).read_line(&mut line).map_err(unreadable)?;
+    let mut reader = BufReader::new(file.take(2 * MAX_PASSWORD_LEN));
+    reader.fill_buf().and_then(refuse_utf16).map_err(unreadable)?;
+    reader.read_line(&mut line).map_err(unreadable)?;
     let line =
         Zeroizing::new(line.trim_start_matches(BYTE_ORDER_MARK).trim_end_matches(['\n', '\r']).to_owned());
     match line.len() as u64 {

@@ -61,7 +61,9 @@ impl Setup {
     /// Reads a setup that a person may have edited or mixed up with another file, and so points out what is not understood.
     fn read(source: impl Read) -> Result<Setup> {
         let read = || {
-            let text = io::read_to_string(source.take(MAX_SETUP_BYTES))?;
+            let mut reader = io::BufReader::new(source.take(MAX_SETUP_BYTES));
+            io::BufRead::fill_buf(&mut reader).and_then(user_file::refuse_utf16)?;
+            let text = io::read_to_string(reader)?;
             let text = text.trim_start_matches(user_file::BYTE_ORDER_MARK);
             let fields: stored::UnknownFields = stored::from_json(text.as_bytes())?;
             if !fields.contains_key("token") {

@@ -36,9 +36,6 @@ pub(super) struct Mistake {
 
 pub(super) const TAKEN_AS_ON: &str = "taken as on, as in pgpool-II";
 
-/// Characters that word processors and web pages put in the place of quotes.
-const FALSE_QUOTES: [char; 10] = ['‘', '’', '‚', '“', '”', '„', '«', '»', '´', '`'];
-
 /// Returns the parameter with this name, before the other names in the files are known.
 fn meaning_of(name: &str) -> Meaning {
     Naming::new(std::iter::once(name), 0).meaning(name)
@@ -104,7 +101,7 @@ impl Reader<'_> {
             let text = format!("{name}: use single quotes around a value");
             self.lines.notes.push(Note { place: Some(place.clone()), text });
         }
-        let (fault, effect) = if *quoting == Quoting::None && value.starts_with(FALSE_QUOTES) {
+        let (fault, effect) = if *quoting == Quoting::None && value.starts_with(user_file::FALSE_QUOTES) {
             (
                 "the value has typographic quotes: use straight ones (')",
                 "they are a part of it, as in pgpool-II",

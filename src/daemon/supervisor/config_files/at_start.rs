@@ -38,7 +38,9 @@ impl ConfigFiles {
         }
         let (access_config, ticket_keys) = load_access_config(&paths, config)?;
         let next_derivation = launch.derived_files.as_ref().map(|_| Instant::now());
-        Ok(ConfigFiles { paths, access_config, ticket_keys, next_derivation })
+        let files = ConfigFiles { paths, access_config, ticket_keys, next_derivation };
+        files.log_rule_warnings();
+        Ok(files)
     }
 
     /// Logs how to add a login for clients and for the REST API, if they have none.

@@ -146,8 +146,16 @@ impl ConfigFiles {
         let text = error.map(|error| format!("the old rules of pool_hba.conf stay in force: {error}"));
         if let Some(text) = &text {
             base::log!(Warning, "{text}");
+        } else {
+            self.log_rule_warnings();
         }
         text
+    }
+
+    fn log_rule_warnings(&self) {
+        for text in self.access_config.rules.iter().flat_map(hba::Hba::warnings) {
+            base::log!(Warning, "{text}");
+        }
     }
 }
 

@@ -2,13 +2,14 @@
 
 use std::fmt::{self, Display, Formatter};
 use std::fs::{self, Metadata};
+use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use nix::unistd::{Uid, User};
 
 use crate::supervisor::launch::{self, Launch};
-use auth::pool_passwd;
+use auth::{hba, pcp_conf, pool_passwd, rest_users};
 use base::sys::process::groups_of;
 use base::sys::shell::quote_if_needed;
 use state::config::{Config, Loaded};
@@ -32,6 +33,19 @@ pub struct FileProblem {
 impl FileProblem {
     fn new(text: impl Into<String>, fix: impl Into<String>) -> FileProblem {
         FileProblem { text: text.into(), fix: fix.into(), is_harmless: false }
+    }
+
+    /// A line that its reader skips, or takes in another way than it was meant.
+    fn in_line(text: String) -> FileProblem {
+        FileProblem {
+            is_harmless: true,
+            ..FileProblem::new(text, "correct or remove this line, then run \"bctl reload\"")
+        }
+    }
+
+    /// A file with users whose content is of no use.
+    fn without_users(text: impl Display) -> FileProblem {
+        FileProblem::new(text.to_string(), "until then, its users cannot log in")
     }
 
     /// Adds the parameter that names the file.
@@ -172,6 +186,36 @@ pub fn check_files(launch: &Launch, loaded: &Loaded) -> Vec<FileProblem> {
         }
     }
     problems.extend(check_passwords(launch, loaded, &user));
+    problems.extend(check_other_logins(launch, config));
+    problems
+}
+
+/// Returns the warnings of the readers of pool_hba.conf, pcp.conf and `rest_api_auth_file`. Other checks report missing files.
+fn check_other_logins(launch: &Launch, config: &Config) -> Vec<FileProblem> {
+    let files = launch::files(launch, config);
+    let mut problems = Vec::new();
+    if config.enable_pool_hba
+        && let Ok(rules) = hba::load(files.hba.path())
+    {
+        problems.extend(rules.warnings().iter().cloned().map(FileProblem::in_line));
+    }
+    let mut add = |path: &Path, notes: std::io::Result<Vec<String>>| match notes {
+        Ok(notes) => problems.extend(notes.into_iter().map(FileProblem::in_line)),
+        Err(error) if error.kind() == ErrorKind::NotFound => {}
+        Err(error) => problems.push(FileProblem {
+            // The service may run as another user, and a site may not use these logins at all.
+            is_harmless: error.kind() != ErrorKind::InvalidData,
+            ..FileProblem::without_users(format_args!("{}: {error}", path.display()))
+        }),
+    };
+    let has_rest_users = config.rest_api_enabled && !config.rest_api_auth_file.is_empty();
+    if config.has_pcp() || (config.rest_api_enabled && !has_rest_users) {
+        add(files.pcp.path(), pcp_conf::load(files.pcp.path()).map(|(_, notes)| notes));
+    }
+    if has_rest_users {
+        let path = config.path(&config.rest_api_auth_file);
+        add(&path, rest_users::load(&path).map(|(_, notes)| notes));
+    }
     problems
 }
 
@@ -216,9 +260,12 @@ fn check_passwords(launch: &Launch, loaded: &Loaded, user: &ServiceUser) -> Vec<
         let is_needed = !is_harmless && files.key.exists();
         if is_needed { user.find_problem(&files.key, READ) } else { None }
     });
-    let note = |text| FileProblem {
-        is_harmless,
-        ..FileProblem::new(text, "correct or remove this line, then run \"bctl reload\"")
+    let note = |text| {
+        if passwords.is_unreadable() {
+            FileProblem::without_users(text)
+        } else {
+            FileProblem { is_harmless, ..FileProblem::in_line(text) }
+        }
     };
     let problem = problem.map(|problem| problem.of("pool_passwd"));
     problem.into_iter().chain(notes.into_iter().map(note)).collect()
