@@ -148,7 +148,7 @@ mod hosts {
             let mut psql = tools::psql(&cluster.target(0, "postgres"));
             tools::run(psql.args(["-v", "ON_ERROR_STOP=1", "-f"]).arg(file)).succeeded();
         }
-        let query = format!("SELECT pg_has_role({}, 'pg_checkpoint', 'USAGE')", sql::quote_literal(name));
+        let query = format!("SELECT pg_has_role({}, 'pg_monitor', 'USAGE')", sql::quote_literal(name));
         assert_eq!(cluster.on_primary("postgres", &query), "t");
     }
 

@@ -114,7 +114,7 @@ fn files_of_users_are_read_as_saved() {
 const SITE: [(&str, &str); 7] = [
     (
         "main.conf",
-        "backend_hostname0 = 'db'\nenable_pool_hba = on\nrest_api_enabled = on\nrest_api_auth_file = 'rest_users'\n\
+        "backend_hostname0 = 'db'\nbackend_port0 = 5432\nenable_pool_hba = on\nrest_api_enabled = on\nrest_api_auth_file = 'rest_users'\n\
          include 'more.conf'\n",
     ),
     ("more.conf", "max_pool = 3\n"),

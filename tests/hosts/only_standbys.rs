@@ -118,8 +118,8 @@ fn converted_list_of_replicas_uses_each_of_them() {
     let dir = process::server_dir("replicas");
     process::write(&dir.path().join("users"), "\"admin\" \"x\"\n\"scram_user\" \"scram_user_secret\"\n");
     // pgbouncer has one port for all hosts, so each standby gets a directory with a socket of that name.
-    let sockets = cluster.on_primary("postgres", "SHOW unix_socket_directories");
-    let hosts = [1, 2].map(|node| {
+    let hosts = [1, 2].map(|node: usize| {
+        let sockets = cluster.on_node(node, "postgres", "SHOW unix_socket_directories");
         let host = dir.path().join(node.to_string());
         std::fs::create_dir(&host).unwrap();
         let socket = format!("{sockets}/.s.PGSQL.{}", cluster.nodes[node].port);
@@ -130,7 +130,7 @@ fn converted_list_of_replicas_uses_each_of_them() {
         let ini = dir.path().join("pgbouncer.ini");
         let text = format!(
             "[databases]\npostgres = host={} {fixed_user}
-            [pgbouncer]\nlisten_addr = 127.0.0.1\nauth_file = users\nadmin_users = admin\npool_mode = transaction",
+            [pgbouncer]\nlisten_addr = 127.0.0.1\nauth_type = scram-sha-256\nauth_file = users\nadmin_users = admin\npool_mode = transaction",
             hosts.join(",")
         );
         process::write(&ini, text);

@@ -34,7 +34,10 @@ pub fn read(path: &Path) -> io::Result<Zeroizing<Vec<u8>>> {
 /// `InvalidData`: they are the byte order mark of UTF-16, or two of its ASCII characters.
 pub fn refuse_utf16(start: &[u8]) -> io::Result<()> {
     match start {
-        [0xff, 0xfe, ..] | [0xfe, 0xff, ..] | [1.., 0, 1.., 0, ..] | [0, 1.., 0, 1.., ..] => {
+        [0xff, 0xfe, ..]
+        | [0xfe, 0xff, ..]
+        | [1..=0x7f, 0, 1..=0x7f, 0, ..]
+        | [0, 1..=0x7f, 0, 1..=0x7f, ..] => {
             Err(io::Error::new(io::ErrorKind::InvalidData, "the file is UTF-16; save it as UTF-8"))
         }
         _ => Ok(()),
