@@ -435,7 +435,7 @@ impl Code {
     }
 
     /// Adds the names in one statement.
-    fn note_objects(&mut self, mut rest: &[&str]) {
+    pub(super) fn note_objects(&mut self, mut rest: &[&str]) {
         let is_upsert = rest.windows(2).any(|words| words == ["do", "update"]);
         let insert = if is_upsert { Events::INSERT | Events::UPDATE } else { Events::INSERT };
         // What a name after a comma or a parenthesis may be.
@@ -605,7 +605,7 @@ impl Statement {
 }
 
 /// Returns the tokens without comments, with words in lower case, and whether the whole text could be read.
-fn tokenize(text: &str) -> (Vec<String>, bool) {
+pub(super) fn tokenize(text: &str) -> (Vec<String>, bool) {
     let mut tokens = Vec::new();
     let mut at = 0;
     let mut marks = Vec::new();

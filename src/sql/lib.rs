@@ -16,6 +16,8 @@
 //! | Which relations, functions and locks does a query name? | `sql/collect.rs` |
 //! | What does the body of a function or a DO block use and leave behind? | `sql/code.rs` |
 //! | Does code set or read a setting by a computed name? | `sql/computed_settings.rs` |
+//! | Which columns does code compare with a call such as `pg_backend_pid()`? | `sql/call_uses.rs` |
+//! | Does a PL/Python function keep the data of its caller? | `sql/python.rs` |
 //! | Where is PostgreSQL's grammar called, and with how much text? | `sql/pg_parse.rs` |
 //! | How is the syntax of PostgreSQL 19 parsed? | `sql/newer_syntax.rs` |
 //! | How is a text classified that the grammar refuses? | by its words, in `sql/unparsed.rs` |
@@ -31,6 +33,7 @@
 #![warn(clippy::missing_errors_doc)]
 #![cfg_attr(not(test), warn(clippy::too_many_lines))]
 
+mod call_uses;
 mod classify;
 mod code;
 mod collect;
@@ -50,6 +53,7 @@ mod other_databases;
 mod parse_cache;
 mod pg_parse;
 mod prepared_text;
+mod python;
 mod quote;
 mod read_only;
 mod redact;
@@ -67,6 +71,7 @@ mod tokens;
 mod unparsed;
 mod volatile_calls;
 
+pub use call_uses::{CallUse, call_uses};
 pub use code::{Access, Code, Events, StateChange, identifier, is_path_setting};
 pub use collect::is_role_setting;
 pub use computed_settings::COMPUTED_NAME;
@@ -84,6 +89,7 @@ pub use object_names::{ObjectName, object_names};
 pub use other_databases::{has_login_command, may_change_shared_objects};
 pub use parse_cache::ParseCache;
 pub use prepared_text::{highest_parameter, inner_of_prepare, may_have_returning, with_arguments};
+pub use python::stores_data_in_sd;
 pub use quote::{quote_code, quote_ident, quote_literal};
 pub use read_only::READ_ONLY_SETTING;
 pub use redact::{comments, outline, shorten, summary, without_literals};

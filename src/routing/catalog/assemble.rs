@@ -11,7 +11,7 @@ use super::schema_cache::{
     Type, Volatility,
 };
 use super::scope::{GLOBAL_TEMPORARY_SCHEMA, is_system_schema};
-use super::{built_in_settings, known_functions, table_code};
+use super::{built_in_settings, known_functions, process_tables, table_code};
 use sql::{Access, COMPUTED_NAME, Events, Name, SettingGroups, StateChange, is_transaction_time_function};
 use state::shm::{NameMask, TableId, stable_hash};
 
@@ -93,6 +93,9 @@ impl Parts {
         let rows = Vec::from_iter(rows);
         let asking_functions = built_in_settings::asking_functions(&rows);
         let mut assembly = Assembly { selection, asking_functions, ..Assembly::default() };
+        if let Some(tables) = process_tables::find(rows.iter().copied()) {
+            assembly.image.put(Key::ProcessTables, &tables);
+        }
         for (key, row) in rows {
             assembly.add(key, row);
         }

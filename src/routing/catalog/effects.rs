@@ -131,6 +131,8 @@ pub struct Effects {
     pub row_locks: Option<Via>,
     /// A view reads a setting that differs on a standby.
     pub role_setting: Option<Via>,
+    /// It uses a table that has rows for the process IDs of the primary ([`super::process_tables`]), and its own ID.
+    pub looks_up_process_id: bool,
     /// A view depends on the time, on the user or on random values.
     pub is_time_dependent: bool,
     /// The text calls a function in SQL or a procedural language that is declared IMMUTABLE. A kept plan would

@@ -800,6 +800,6 @@ fn total_rows(fingerprints: &[u128]) -> u64 {
 pub(super) fn definitions<'a>(
     all: &'a [Rows],
     without_key: &'a [Definition],
-) -> impl Iterator<Item = (Oid, &'a Definition)> {
+) -> impl Iterator<Item = (Oid, &'a Definition)> + Clone {
     all.iter().flatten().map(|(key, (_, row))| (*key, row)).chain(without_key.iter().map(|row| (0, row)))
 }

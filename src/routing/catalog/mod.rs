@@ -21,6 +21,7 @@
 //! | [`confirmation`] | both | finds on a pooled connection that nothing has changed |
 //! | [`named_ddl`] | both | tells a check exactly which relations DDL has changed |
 //! | [`stateful_code`] | catalog process | finds changes after which connections may have unnoticed state |
+//! | [`process_tables`] | both | finds the tables that keep session state under `pg_backend_pid()` |
 //! | [`store`] | all | keeps the schema caches in shared memory |
 //! | [`effects`] | worker | a pure function: statement × [`scope`] × schema cache → [`Effects`] |
 //! | [`freshness`] | worker | decides whether a schema cache may be used, and requests checks |
@@ -130,6 +131,7 @@ pub mod loader;
 pub mod named_ddl;
 mod node_tree;
 mod patch;
+pub(crate) mod process_tables;
 pub mod request;
 pub mod row_choice;
 pub mod saved_sequences;
@@ -145,6 +147,7 @@ pub mod table_code;
 pub mod table_sequences;
 #[cfg(test)]
 mod tests;
+mod tree_searches;
 mod walk;
 mod watch;
 

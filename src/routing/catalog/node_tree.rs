@@ -5,6 +5,7 @@
 //! and also names the built-in functions, which `pg_depend` omits.
 
 use super::schema_cache::{Body, Oid};
+use super::tree_searches;
 use sql::{Access, COMPUTED_NAME, Events, StateChange, is_role_setting};
 
 /// OID of `set_config`.
@@ -36,7 +37,7 @@ struct Node<'a> {
 
 /// Returns what a stored tree does. If it is malformed, it is unknown code.
 pub(super) fn scan(mut text: &str) -> Body {
-    let mut body = Body::default();
+    let mut body = Body { tree_searches: tree_searches::scan(text), ..Body::default() };
     let mut open: Vec<Node<'_>> = Vec::new();
     let mut previous = "";
     while let Some(token) = next_token(&mut text) {
@@ -120,7 +121,7 @@ fn end_node(node: &Node<'_>, body: &mut Body) {
 }
 
 /// Removes the next token from the text: a bracket, or a word up to a blank or a bracket.
-fn next_token<'a>(text: &mut &'a str) -> Option<&'a str> {
+pub(super) fn next_token<'a>(text: &mut &'a str) -> Option<&'a str> {
     let rest = text.trim_ascii_start();
     let mut is_escaped = false;
     let end = rest.bytes().position(|byte| {

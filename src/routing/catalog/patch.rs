@@ -14,6 +14,7 @@ use std::sync::Arc;
 use super::assemble::{Graph, OtherObjects, Parts, reachable, undirected};
 use super::definition::Definition;
 use super::loader::{Rows, definitions};
+use super::process_tables;
 use super::schema_cache::{Class, Image, ImagePatch, Key, Oid, Relation, Type};
 use super::table_code::builtin_calls;
 
@@ -119,7 +120,10 @@ impl KeptSchemaCache {
             .collect();
         let mut patch = ImagePatch::new(&self.image);
         let mut new = Parts::assemble(definitions(changed, &[]), None);
-        if changes.has_others || self.affects_others(&old, &new, changed) {
+        if changes.has_others
+            || self.affects_others(&old, &new, changed)
+            || process_tables::find(definitions(all, &[])) != self.image.get(Key::ProcessTables)
+        {
             new = Parts::assemble(definitions(all, settings), Some(oids));
             let retyped = &self.others.relations_with_type_code ^ &new.others.relations_with_type_code;
             if !retyped.is_subset(oids) || self.others.have_table_code != new.others.have_table_code {

@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;
 
 use super::row_choice::Comparisons;
+use super::tree_searches::TreeSearch;
 use sql::{Access, Code, Events, Name, SettingGroups, StateChange};
 use state::shm::{NameMask, TableId, stable_hash};
 
@@ -45,6 +46,11 @@ pub struct Body {
     pub chooses_rows: bool,
     /// Some of the code was too long to be read, so it may do anything.
     pub is_unread: bool,
+    /// What `process_tables` needs of the source and of the stored tree. Only the rows of the catalogs have it.
+    #[serde(skip)]
+    pub(super) call_uses: Vec<sql::CallUse>,
+    #[serde(skip)]
+    pub(super) tree_searches: Vec<TreeSearch>,
 }
 
 impl Body {
@@ -237,6 +243,8 @@ pub enum Key<'a> {
     CustomSettings,
     /// The built-in functions that relations call. It is missing if relations or types have other code.
     TableCalls,
+    /// See [`super::process_tables`]. It is missing if there are none.
+    ProcessTables,
 }
 
 impl<'a> Key<'a> {

@@ -333,7 +333,8 @@ pub(super) const SOURCES: [Source; 18] = [
              CASE WHEN pronargs > 0 AND pronargs - pronargdefaults <= 1 THEN proargtypes[0] ELSE 0 END, \
              CASE WHEN prosecdef THEN proowner ELSE 0 END, \
              CASE WHEN pg_column_size(proconfig) > 1024 OR pg_is_other_temp_schema(pronamespace) THEN '?' \
-             ELSE array_to_string(proconfig, chr(1)) END, proretset, xmin"
+             ELSE array_to_string(proconfig, chr(1)) END, proretset, \
+             CASE WHEN prolang >= 16384 THEN array_to_string(proargnames, ' ') END, xmin"
         ),
         function,
     )
@@ -483,6 +484,7 @@ fn function(row: &mut Fields<'_>) -> Option<Definition> {
         body.has_login_command = may_have_ddl;
     } else if language == Language::Readable {
         body.code.merge(&Code::scan(source));
+        body.call_uses = sql::call_uses(source);
         body.changes_shared_objects = may_change_shared_objects(source);
         body.has_login_command = has_login_command(source);
     } else if language == Language::Internal {
@@ -517,6 +519,10 @@ fn function(row: &mut Fields<'_>) -> Option<Definition> {
     // Of the functions with a query, the planner inlines only those in SQL that return a set.
     let returns_set = row.flag()?;
     body.chooses_rows = returns_set && (body.chooses_rows || chooses_rows);
+    let argument_names = row.text()?.split(' ');
+    if language_name.contains("python") && sql::stores_data_in_sd(source, argument_names) {
+        body.code.add(sql::StateChange::Process);
+    }
     let row = FunctionRow {
         schema,
         name,

@@ -15,6 +15,7 @@
 //! | a stateful function with a new name | no: a statement with an unknown name waits for a check |
 //! | an existing function, view or table gets stateful code, or other stateful code | yes |
 //! | a new stateful object may hide one with the same name in another schema | yes, unless the DDL has passed through pgbalancer, as for each new tenant |
+//! | code begins to search an existing table by the process ID ([`process_tables`]) | yes |
 //! | a dropped object may have hidden a stateful one | yes |
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,8 +24,8 @@ use foldhash::HashMap;
 
 use super::assemble::{Graph, reachable};
 use super::definition::Definition;
-use super::known_functions;
 use super::schema_cache::{Body, Class, Oid, SchemaCache};
+use super::{known_functions, process_tables};
 use sql::{Access, Name, StateChange};
 use state::shm::stable_hash;
 
@@ -60,8 +61,11 @@ impl StatefulCode {
     pub(super) fn of(rows: &[(Oid, &Definition)]) -> StatefulCode {
         let parts: Vec<Part<'_>> = rows.iter().flat_map(|(key, row)| parts_of(key, row)).collect();
         let mut todo: Vec<Oid> = parts.iter().filter(|part| part.leaves_state()).map(|it| it.owner).collect();
+        let process_tables = process_tables::find(rows.iter().copied()).unwrap_or_default().into_values();
+        let process_tables =
+            process_tables.map(|it| (Some((Class::Relation, it.name.clone())), [stable_hash(&it)].into()));
         if todo.is_empty() {
-            return StatefulCode::default();
+            return StatefulCode { objects: process_tables.collect(), ..StatefulCode::default() };
         }
 
         // Follow the references backwards, from the code that leaves state to all that may run it.
@@ -128,7 +132,7 @@ impl StatefulCode {
                 .then_some(*oid)
         };
         StatefulCode {
-            objects: facts.into_iter().filter_map(describe).collect(),
+            objects: facts.into_iter().filter_map(describe).chain(process_tables).collect(),
             namesakes: names.iter().filter_map(is_namesake).collect(),
         }
     }

@@ -9,6 +9,7 @@ use super::default_paths::MAX_PATH;
 use super::effects::{Call, Declarations, Effects, UsedRelation, Via};
 use super::function_versions::FunctionVersions;
 use super::known_functions;
+use super::process_tables::{self, Reached};
 use super::row_choice::{ANY_OPERATOR, RowChoice, TableKeys, has_no_ties};
 use super::schema_cache::{
     Body, Class, FIRST_USER_OID, Function, Key, Oid, Relation, RelationKind, SchemaCache, Summary, Type,
@@ -185,6 +186,10 @@ impl<'a> Walk<'a> {
 
         // Add what follows from all objects together.
         let mut effects = self.effects;
+        let reached = self.seen.iter().map(|&(_, access, oid, _, [_, is_triggered, is_stateless, ..])| {
+            Reached { access, oid, is_triggered, is_stateless }
+        });
+        process_tables::add_effects(&mut effects, self.schema_cache, &reached);
         if self.may_call_any {
             add_any_function(&mut effects, summary);
         }

@@ -4,6 +4,7 @@ use super::config::CheckTemp;
 use super::input::RoutingInput;
 use super::{InfoQuery, OnWrite, Reason, SessionRule, WriteKind};
 use crate::catalog::effects::{Call, UsedRelation, Via};
+use crate::catalog::process_tables::BACKEND_PID;
 use crate::catalog::schema_cache::RelationKind;
 use sql::{Kind, Name, Statement};
 
@@ -95,6 +96,8 @@ impl RoutingInput<'_> {
             (via, Reason::RoleSetting)
         } else if let Some(call) = self.named_calls().find(|call| is_node_specific(&call.name)) {
             (&call.via, Reason::NodeFunction(call.name.clone()))
+        } else if effects.looks_up_process_id {
+            (&Via::Code, Reason::NodeFunction(Name::new(None, BACKEND_PID)))
         } else if self.writing_function().is_some() {
             // `route_read` reports the writing function, which is a more exact reason than the reasons below.
             return None;
@@ -198,6 +201,7 @@ impl RoutingInput<'_> {
             || !statement.set_config.is_empty()
             || self.session().history.unknown_setting
             || statement.functions.iter().any(is_session_function)
+            || self.effects.looks_up_process_id
             || self.state_reason().is_some()
     }
 
