@@ -91,7 +91,7 @@ mod hosts {
     #[test]
     fn readme_leads_to_a_failover() {
         let site = Site::start(2);
-        let output = follow("README.md", &site);
+        let output = follow("doc/install.md", &site);
         let is_primary =
             |node: &usize| site.cluster.on_node(*node, "shop", "SELECT pg_is_in_recovery()") == "f";
         assert_eq!((1..3).filter(is_primary).count(), 1, "{output}");

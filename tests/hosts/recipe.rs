@@ -98,7 +98,7 @@ impl Recipe {
     }
 
     fn init(&self) -> String {
-        let line = include_str!("../../README.md")
+        let line = include_str!("../../doc/install.md")
             .lines()
             .find_map(|line| line.strip_prefix("sudo pgbalancer init "));
         let primary = self.site.cluster.primary();
