@@ -5,13 +5,13 @@
 # PostgreSQL servers here, and all ports are free ones. The RPM package is tested on the same system, without its
 # dependencies. PROGRAM selects the program to package; the default is the debug build.
 # With --rejoin (make test-long), it tests the drop-in of doc/rejoin.md instead, with PostgreSQL in the container.
-# The commands of the README follow (packages_readme). --readme runs only these, and --minimal (make test-long) runs them on
+# The commands of doc/install.md follow (packages_setup). --setup runs only these, and --minimal (make test-long) runs them on
 # a system that has never had a package of PostgreSQL.
 # --reboots (make test-long) only reboots a host that has pgbalancer and its servers (packages_reboots).
 # --upgrade-from COMMIT or PACKAGE (make test-long) only upgrades from an earlier version under load, and goes back (packages_upgrade).
 set -euo pipefail
 . "$(dirname "$0")/packages_common"
-. "$ROOT/tests/packages_readme"
+. "$ROOT/tests/packages_setup"
 . "$ROOT/tests/packages_reboots"
 . "$ROOT/tests/packages_upgrade"
 
@@ -220,9 +220,9 @@ for version in "${VERSIONS[@]}"; do
 done
 case ${1:-} in
 --rejoin) boot_with_pgpool postgresql; rejoins; exit ;;
---readme) readme_on_clean_host; readme_beside_pgpool; exit ;;
+--setup) setup_on_clean_host; setup_beside_pgpool; exit ;;
 --reboots) reboots; exit ;;
---minimal) readme_on_minimal_host; exit ;;
+--minimal) setup_on_minimal_host; exit ;;
 --upgrade-from) upgrades_from "${2:?needs a commit or a package}"; exit ;;
 esac
 boot_with_pgpool postgresql-client
@@ -244,6 +244,6 @@ check 'the service has stopped' no sql app 'SELECT 1'
 check 'the edited configuration is saved' [ -e "$CONF.rpmsave" ]
 remove_system
 
-readme_on_clean_host
-readme_beside_pgpool
+setup_on_clean_host
+setup_beside_pgpool
 echo "all passed in $SECONDS s"

@@ -89,7 +89,7 @@ mod hosts {
     }
 
     #[test]
-    fn readme_leads_to_a_failover() {
+    fn installation_guide_leads_to_a_failover() {
         let site = Site::start(2);
         let output = follow("doc/install.md", &site);
         let is_primary =

@@ -1,4 +1,4 @@
-"""terminal.py COMMAND...: runs a command, and answers its questions as the reader of the README does."""
+"""terminal.py COMMAND...: runs a command, and answers its questions as the reader of doc/install.md does."""
 
 import re
 import subprocess

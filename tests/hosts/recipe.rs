@@ -1,4 +1,4 @@
-//! A cluster that is set up with the commands of the README. The test does what systemd does with the drop-in.
+//! A cluster that is set up with the commands of doc/install.md. The test does what systemd does with the drop-in.
 //!
 //! The modules have an operator's days on it: clones, restores, snapshots, drills, `pg_upgrade`, and a new address, token and certificate.
 //! `scripts/test hosts::recipe` includes the long cases, with two and three servers, before and after a failover.

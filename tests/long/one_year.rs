@@ -1,4 +1,4 @@
-//! A year in an hour: the reboots, freezes, switchovers and power failures of a cluster that is set up as in the README.
+//! A year in an hour: the reboots, freezes, switchovers and power failures of a cluster that is set up as in doc/install.md.
 //!
 //! After each power failure, the hosts return in another order. `POWER_FAILURES` limits their number, which is 24 with three servers.
 

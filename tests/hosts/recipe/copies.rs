@@ -1,4 +1,4 @@
-//! Snapshots, restores and `pg_upgrade` on the recipe of the README, with the commands of doc/copies.md.
+//! Snapshots, restores and `pg_upgrade` on the recipe of doc/install.md, with the commands of doc/copies.md.
 
 use std::fs;
 use std::path::PathBuf;
