@@ -22,6 +22,7 @@
 //! | Has the standby replayed the writes that the read must see? | `proxy/session/node_choice/positions.rs` |
 //! | Does a function, view or trigger write, or leave session state? | `routing/catalog/walk.rs` |
 //! | What is known about the functions of extensions? | `routing/catalog/known_functions.rs`, `routing/catalog/extensions.rs` |
+//! | Which functions of PostgreSQL would mislead on a standby? | `routing/catalog/node_functions.rs` |
 //! | What does the schema cache know about an object? | `routing/catalog/sources.rs`, `routing/catalog/assemble.rs` |
 //! | Is the schema cache still valid after DDL? | `routing/catalog/mod.rs`, `routing/catalog/freshness.rs` |
 //! | May a statement run again after its node is lost? | `routing/route/replay_safety.rs` |

@@ -4,8 +4,8 @@ use super::classify::constant;
 use super::collect::{is_temp, qualified_name, relation_name};
 use super::statement::{AffectedResults, DdlCode, Name, Statement};
 use crate::pg_parse::kinds::AlterTableType::{
-    AT_AddColumn, AT_AddConstraint, AT_AlterColumnType, AT_ColumnDefault, AT_DropColumn, AT_DropConstraint,
-    AT_DropNotNull, AT_SetNotNull, AT_ValidateConstraint,
+    self as At, AT_AddColumn, AT_AddConstraint, AT_AlterColumnType, AT_ColumnDefault, AT_DropColumn,
+    AT_DropConstraint, AT_DropNotNull, AT_SetNotNull, AT_ValidateConstraint,
 };
 use crate::pg_parse::{Node, kinds, nodes};
 
@@ -32,7 +32,9 @@ pub(super) fn defined_names(node: Node<'_>, statement: &Statement) -> Option<Vec
         Node::CreateStmt(it) => {
             it.table_elts().iter().chain(it.inh_relations().iter()).for_each(|it| add_related(it, &mut names))
         }
-        Node::AlterTableStmt(it) if kinds::is_relation(it.objtype) => {
+        Node::AlterTableStmt(it)
+            if kinds::is_relation(it.objtype) && it.cmds().iter().all(stays_in_named) =>
+        {
             it.cmds().iter().for_each(|it| add_related(it, &mut names))
         }
         Node::CreateTrigStmt(it) => names.push(relation_name(it.relation()?)),
@@ -47,6 +49,50 @@ pub(super) fn defined_names(node: Node<'_>, statement: &Statement) -> Option<Vec
         _ => return None,
     }
     Some(names)
+}
+
+/// True if a subcommand of ALTER TABLE is known to change only the tables that it names, their partitions, children and
+/// sequences, and the foreign keys among them. Any other one may change any object: `ALTER CONSTRAINT` has the name of a key, but
+/// changes the triggers of the table that it refers to, and CASCADE drops whatever depends on a column.
+fn stays_in_named(node: Node<'_>) -> bool {
+    let known = [
+        At::AT_AddColumn,
+        At::AT_DropColumn,
+        At::AT_AlterColumnType,
+        At::AT_ColumnDefault,
+        At::AT_SetNotNull,
+        At::AT_DropNotNull,
+        At::AT_AddIdentity,
+        At::AT_SetIdentity,
+        At::AT_DropIdentity,
+        At::AT_SetStatistics,
+        At::AT_SetStorage,
+        At::AT_AddConstraint,
+        At::AT_DropConstraint,
+        At::AT_ValidateConstraint,
+        At::AT_ChangeOwner,
+        At::AT_ReplicaIdentity,
+        At::AT_AttachPartition,
+        At::AT_DetachPartition,
+        At::AT_AddInherit,
+        At::AT_DropInherit,
+        At::AT_ClusterOn,
+        At::AT_EnableTrig,
+        At::AT_EnableTrigAll,
+        At::AT_EnableTrigUser,
+        At::AT_SetLogged,
+        At::AT_SetUnLogged,
+        At::AT_DisableTrig,
+        At::AT_DisableTrigAll,
+        At::AT_DisableTrigUser,
+        At::AT_SetRelOptions,
+        At::AT_ResetRelOptions,
+        At::AT_EnableRowSecurity,
+        At::AT_DisableRowSecurity,
+        At::AT_ForceRowSecurity,
+        At::AT_NoForceRowSecurity,
+    ];
+    matches!(node, Node::AlterTableCmd(it) if known.contains(&it.subtype) && !kinds::is_cascade(it.behavior))
 }
 
 /// See [`Statement::changes_only_named`].
@@ -69,7 +115,7 @@ fn stays_in_table(node: Node<'_>) -> bool {
         Node::AlterTableCmd(it) if [AT_AddColumn, AT_AddConstraint].contains(&it.subtype) => {
             stays_in_table(it.def())
         }
-        Node::AlterTableCmd(it) => without_sequence.contains(&it.subtype) && !kinds::is_cascade(it.behavior),
+        Node::AlterTableCmd(it) => without_sequence.contains(&it.subtype),
         Node::ColumnDef(column) => {
             let mut type_name = column.type_name().into_iter().flat_map(|it| it.names().iter());
             !type_name.any(|part| part.sval().is_none_or(|it| it.contains("serial")))

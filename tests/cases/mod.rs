@@ -89,7 +89,7 @@ mod read_batches;
 mod read_only_endpoints;
 mod read_only_error;
 mod read_shares;
-mod read_write_split;
+pub(crate) mod read_write_split;
 mod readiness;
 mod recovery_functions;
 mod reload;

@@ -288,6 +288,37 @@ fn busy_session_returns_to_the_standby_also_in_a_full_pool() {
     }
 }
 
+#[test]
+fn foreign_table_is_read_on_the_primary_without_a_rule() {
+    let fixture = Fixture::new("foreign", |conf| conf.weights([0, 1, 0]));
+    let (database, port) = (&fixture.database, fixture.cluster.target(0, "").port);
+    fixture.cluster.prepare(
+        database,
+        &format!(
+            "CREATE EXTENSION postgres_fdw;
+             CREATE SERVER own FOREIGN DATA WRAPPER postgres_fdw OPTIONS (host '127.0.0.1', port '{port}', dbname '{database}');
+             CREATE USER MAPPING FOR PUBLIC SERVER own; CREATE FOREIGN TABLE far (n int) SERVER own OPTIONS (table_name 't');
+             CREATE VIEW v AS TABLE far; CREATE FUNCTION named() RETURNS SETOF int STABLE LANGUAGE sql AS 'TABLE far';
+             CREATE FUNCTION dynamic() RETURNS SETOF int STABLE LANGUAGE plpgsql AS
+             $$BEGIN RETURN QUERY EXECUTE 'TABLE f' || 'ar'; END$$"
+        ),
+    );
+    let node_of = |client: &mut Client, from: &str| {
+        fixture.cluster.node_of_port(&client.query_value(&format!("SELECT inet_server_port() FROM {from}")))
+    };
+    let mut client = fixture.client();
+    for from in ["far", "v", "named()", "dynamic()"] {
+        wait::until_equal(1, || node_of(&mut client, "t"));
+        assert_eq!(node_of(&mut client, from), 0, "{from}");
+    }
+
+    let without_guarantees = Balancer::start(reads_on_node_1(Conf::of(fixture.cluster)));
+    let mut other = Client::connect(&without_guarantees.target(database));
+    wait::until_equal(1, || node_of(&mut other, "far"));
+    client.run(&[&format!("PGPOOL RULE 'far' DATABASE '{database}' NODES '1'")]);
+    wait::until_equal(1, || node_of(&mut client, "far"));
+}
+
 mod hosts {
     use super::*;
 

@@ -274,6 +274,78 @@ fn function_lists_decide_the_node() {
 }
 
 /// Managed servers cannot report their delay, and `sr_check_period = 0` is the documented setting for them.
+/// Checks that each function of this server that is not volatile either runs on the primary, or has been reviewed.
+pub(crate) fn assert_functions_are_classified(client: &mut Client) {
+    let lines = include_str!("../data/balanced-functions.txt").lines().filter(|line| !line.starts_with('#'));
+    let reviewed: Vec<&str> = lines.flat_map(str::split_whitespace).collect();
+    let sql = "SELECT proname FROM pg_proc WHERE pronamespace = 'pg_catalog'::regnamespace GROUP BY 1 \
+        HAVING max(provolatile::text) = 's' OR (max(provolatile::text) = 'i' AND proname ~ '^(pg|txid)_')";
+    let mut wrong = client.query(sql).succeeded().column("proname");
+    assert!(wrong.len() > 500, "{wrong:?}");
+    wrong.retain(|name| {
+        let route = client.query(&format!("PGPOOL EXPLAIN ROUTE SELECT \"{name}\"('port')")).succeeded();
+        (route.column("target") != ["primary"]) != reviewed.contains(&name.as_str())
+    });
+    assert!(wrong.is_empty(), "balanced but not in balanced-functions.txt, or the reverse: {wrong:?}");
+}
+
+#[test]
+fn each_stable_function_of_the_server_is_classified() {
+    assert_functions_are_classified(&mut Fixture::new("classified", reads_on_node_1).client());
+}
+
+#[test]
+fn snapshot_lists_open_transactions_however_it_is_read() {
+    let fixture = Fixture::new("follower", reads_on_node_1);
+    fixture.cluster.prepare(
+        &fixture.database,
+        "CREATE VIEW shown AS SELECT pg_current_snapshot() AS snapshot;
+         CREATE FUNCTION taken() RETURNS pg_snapshot STABLE LANGUAGE sql AS 'TABLE shown';
+         CREATE FUNCTION fixed() RETURNS pg_snapshot IMMUTABLE LANGUAGE plpgsql AS 'BEGIN RETURN taken(); END'",
+    );
+    let mut open = Client::connect(&fixture.cluster.target(0, &fixture.database));
+    open.run(&["BEGIN"]);
+    let id = open.query_value("SELECT pg_current_xact_id()");
+    fixture.cluster.prepare(&fixture.database, "INSERT INTO t VALUES (2)");
+    let lists_it = |snapshot: String| snapshot.rsplit(':').next().unwrap().split(',').any(|it| it == id);
+    let mut client = fixture.client();
+    for sql in ["pg_current_snapshot()", "txid_current_snapshot()", "* FROM shown", "taken()", "fixed()"] {
+        let sql = format!("SELECT {sql}");
+        assert!(lists_it(fixture.cluster.on_primary(&fixture.database, &sql)), "direct: {sql}");
+        assert!(lists_it(client.query_value(&sql)), "{sql}");
+
+        // The snapshot of this transaction is on the standby, and a newer one of the primary would not match its rows.
+        let mut client = fixture.client();
+        let begin = ["BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY", "TABLE t"];
+        client.run(&begin);
+        assert_eq!(client.query(&sql).error().map(|error| error.code).as_deref(), Some("40001"), "{sql}");
+        client.run(&["ROLLBACK"]);
+        client.run(&begin);
+        assert!(lists_it(client.query_value(&sql)), "the retry: {sql}");
+    }
+}
+
+#[test]
+fn function_that_asks_for_server_state_runs_on_the_primary() {
+    let fixture = Fixture::new("server_state", reads_on_node_1);
+    let mut client = fixture.client();
+    for (query, node) in [
+        ("SELECT pg_postmaster_start_time()", 0),
+        ("SELECT pg_stat_get_live_tuples(1)", 0),
+        ("SELECT pg_walfile_name('0/1000000')", 0),
+        ("SELECT pg_current_wal_lsn()", 0),
+        ("SELECT FROM pg_stat_activity", 0),
+        ("SELECT FROM pg_locks", 0),
+        ("SELECT FROM pg_class", 1),
+        ("SELECT now(), inet_server_addr(), pg_is_in_recovery()", 1),
+    ] {
+        let body = format!("$$SELECT inet_server_port() FROM (SELECT count(*) FROM ({query}) q) c$$");
+        client.run(&[&format!("CREATE OR REPLACE FUNCTION f() RETURNS int STABLE LANGUAGE sql AS {body}")]);
+        fixture.cluster.catch_up();
+        assert_eq!(fixture.cluster.node_of_port(&client.query_value("SELECT f()")), node, "{query}");
+    }
+}
+
 #[test]
 fn standby_serves_reads_if_delays_are_not_checked() {
     let fixture = Fixture::new("unchecked_delay", |conf| {

@@ -46,7 +46,7 @@ const SCHEMA: &str = "
 
 /// Returns the schema as a catalog for the routing rules.
 fn described() -> Sketch {
-    Sketch::default().tables("t u other.t pg_mine mv parts parts_1 far").tables("pg_catalog.pg_class pg_catalog.pg_stat_activity pg_catalog.pg_am").tables("pg_catalog.pg_database pg_catalog.pg_namespace pg_catalog.pg_type").unlogged_tables("unlogged mixed mixed_1").sequences("s")
+    Sketch::default().tables("t u other.t pg_mine mv parts parts_1").foreign_tables("far").tables("pg_catalog.pg_class pg_catalog.pg_stat_activity pg_catalog.pg_am").tables("pg_catalog.pg_database pg_catalog.pg_namespace pg_catalog.pg_type").unlogged_tables("unlogged mixed mixed_1").sequences("s")
 .builtins("nextval currval setval lastval random clock_timestamp timeofday gen_random_uuid pg_notify set_config", 'v').builtins("pg_advisory_lock pg_advisory_xact_lock pg_try_advisory_lock pg_sleep pg_is_in_recovery", 'v').builtins("pg_last_wal_replay_lsn pg_current_wal_lsn lo_create pg_relation_size", 'v')
 .builtins("abs array_agg count current_setting date generate_series jsonb_build_object lower max now rank", 's').builtins("upper pg_backend_pid pg_current_snapshot pg_current_xact_id pg_export_snapshot pg_walfile_name", 's').builtins("statement_timestamp txid_current txid_current_if_assigned", 's')
 .functions("imm", 'i', "SELECT 1").functions("reader other.reader", 's', "SELECT 1").functions("put_it input_it get_it", 'v', "SELECT 1").functions("writer other.writer proc", 'v', "INSERT INTO t VALUES (3)")

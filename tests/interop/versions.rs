@@ -3,6 +3,7 @@
 //! version, or with those in `PGBALANCER_SERVERS`, such as "14 16 17".
 
 use super::auth_matrix::{AuthFixture, check_server_logins};
+use crate::cases::read_write_split::assert_functions_are_classified;
 use crate::harness::balancer::Conf;
 use crate::harness::tools;
 use crate::harness::{Balancer, Client, Cluster, wait};
@@ -61,6 +62,8 @@ fn assert_served(versions: &[u32]) {
             let port = client.query_value(sql);
             assert_eq!(cluster.node_of_port(&port), node, "{version}: {sql}");
         }
+
+        assert_functions_are_classified(&mut client);
 
         let mut psql = tools::psql(&balancer.target("postgres").with_user("scram_user"));
         let ran = tools::run(psql.args(["-c", "SELECT session_user"]).env("PGPASSWORD", "scram_user_secret"));

@@ -266,6 +266,7 @@ impl<'a> Assembly<'a> {
             _ => RelationKind::Foreign,
         };
         self.summary.has_links |= kind == RelationKind::Foreign;
+        self.summary.has_foreign_tables |= kind == RelationKind::Foreign;
         self.row_types.insert(row.row_type);
         self.relation_rows.insert(oid, row);
         if self.selection.is_some_and(|selection| !selection.contains(&oid)) {
@@ -459,6 +460,7 @@ impl<'a> Assembly<'a> {
 
 fn attach(relation: &mut Relation, kind: Attachment, events: Events, body: &Body) {
     match kind {
+        Attachment::ForeignKey => return attach_foreign_key(relation, events, body),
         Attachment::Policy if !relation.has_row_security => return,
         // The query of a materialized view runs only for REFRESH.
         Attachment::Trigger if events == Events::NONE && relation.kind != RelationKind::View => return,
@@ -469,13 +471,18 @@ fn attach(relation: &mut Relation, kind: Attachment, events: Events, body: &Body
     if events == Events::NONE {
         return relation.on_read.merge(body);
     }
-    let mut body = body.clone();
-    // Only a foreign key has such an object, and only TRUNCATE follows it.
-    for truncated in body.objects.extract_if(.., |(access, _)| *access == Access::Write(Events::TRUNCATE)) {
-        relation.on_write.entry(Events::TRUNCATE).or_default().objects.insert(truncated);
+    if *body != Body::default() {
+        relation.on_write.entry(events).or_default().merge(body);
     }
-    if body != Body::default() {
-        relation.on_write.entry(events).or_default().merge(&body);
+}
+
+/// A DELETE or a TRUNCATE in the referring table follows from the same kind of write. An UPDATE follows from `updating`.
+fn attach_foreign_key(relation: &mut Relation, updating: Events, body: &Body) {
+    for object in &body.objects {
+        if let (Access::Write(action), _) = *object {
+            let events = if action == Events::UPDATE { updating } else { action };
+            relation.on_write.entry(events).or_default().objects.insert(*object);
+        }
     }
 }
 

@@ -57,7 +57,7 @@ impl ChangedRelations {
         let parents = relations.iter().filter(|(oid, row)| row.has_children && oids.contains(oid));
         oids.extend(families(all, parents.map(|(oid, _)| *oid)));
 
-        // A dropped foreign key also takes its triggers from the referenced table, which the DDL does not name.
+        // A foreign key belongs to the table that it refers to, and DDL that drops the key does not name that table.
         let writes_one =
             |(access, oid): &(Access, Oid)| matches!(access, Access::Write(_)) && oids.contains(oid);
         attached.retain(|(_, body)| body.objects.iter().any(writes_one));

@@ -116,8 +116,10 @@ pub(crate) struct Attribute {
 /// How code belongs to a relation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Attachment {
-    /// A default, a check, a deferrable key, or the action of a foreign key.
+    /// A default, a check, or a deferrable key.
     Expression,
+    /// A foreign key that refers to the relation. Its events are those that update the other table.
+    ForeignKey,
     /// The code applies only with row security.
     Policy,
     /// A trigger of users or a rule; also the one that defines a view.

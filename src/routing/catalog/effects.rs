@@ -131,8 +131,10 @@ pub struct Effects {
     pub row_locks: Option<Via>,
     /// A view reads a setting that differs on a standby.
     pub role_setting: Option<Via>,
-    /// It uses a table that has rows for the process IDs of the primary ([`super::process_tables`]), and its own ID.
-    pub looks_up_process_id: bool,
+    /// The first function that needs the primary ([`super::node_functions`]), among those that functions and policies call.
+    pub hidden_node_function: Option<Name>,
+    /// The first object that may read a foreign table, for example "table far" or "function f".
+    pub foreign_source: Option<Box<str>>,
     /// A view depends on the time, on the user or on random values.
     pub is_time_dependent: bool,
     /// The text calls a function in SQL or a procedural language that is declared IMMUTABLE. A kept plan would

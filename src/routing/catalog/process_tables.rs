@@ -8,8 +8,8 @@
 //! ```
 //!
 //! The row belongs to the server process, and no reset removes it. Whoever gets that connection next is Bob. So the INSERT counts
-//! as [`StateChange::Process`]: Bob keeps the connection, and it is closed when he leaves. And all reads of `notes` need the
-//! primary, because a process on a standby may happen to have the ID that Bob's has on the primary.
+//! as [`StateChange::Process`]: Bob keeps the connection, and it is closed when he leaves. The reads of `notes` run on the
+//! primary, like all that call `pg_backend_pid()` (`node_functions.rs`).
 //!
 //! # Which statements pin
 //!
@@ -37,7 +37,7 @@ use sql::{Access, CallUse, Events, Name, StateChange};
 use state::shm::{NameMask, stable_hash};
 
 /// The built-in function that returns the ID, and its OID.
-pub(crate) const BACKEND_PID: &str = "pg_backend_pid";
+const BACKEND_PID: &str = "pg_backend_pid";
 const BACKEND_PID_OID: Oid = 2026;
 
 /// Stands for all policies in a graph of objects.
@@ -82,7 +82,6 @@ pub(super) fn add_effects(
         effects.depends_on |= NameMask::OTHER_OBJECTS | NameMask::TABLE_CODE;
     }
     let Some(tables) = schema_cache.get::<ProcessTables>(Key::ProcessTables) else { return };
-    effects.looks_up_process_id = objects.clone().any(|it| tables.contains_key(&it.oid));
 
     // The write to the table behind a view is triggered, too, but it is no side effect.
     let is_table = |oid: &Oid| {

@@ -203,6 +203,7 @@ pub(super) struct Summary {
     pub(super) has_event_triggers: bool,
     /// The database has dblink or a foreign table, so that unknown code can write to other databases.
     pub(super) has_links: bool,
+    pub(super) has_foreign_tables: bool,
     /// False if the catalogs of roles are not readable.
     pub(super) has_roles: bool,
     /// The settings that any of its functions can build into plans.

@@ -29,6 +29,10 @@ impl Sketch {
         self.relations(names, &RelationRow { kind: 'r', is_unlogged: true, ..RelationRow::default() })
     }
 
+    pub fn foreign_tables(self, names: &str) -> Sketch {
+        self.relations(names, &RelationRow { kind: 'f', ..RelationRow::default() })
+    }
+
     pub fn sequences(self, names: &str) -> Sketch {
         self.relations(names, &RelationRow { kind: 'S', ..RelationRow::default() })
     }

@@ -55,6 +55,9 @@ macro_rules! code {
 /// Added to the version of each row, so that a sum of versions also counts the rows.
 const ROW: u64 = 1 << 40;
 
+/// The column of `pg_constraint` with the table that a foreign key refers to.
+const REFERENCED_TABLE: &str = "confrelid";
+
 /// Number of keys in a range, a power of two. Their versions are compared as one sum.
 pub(super) const RANGE: Oid = 1024;
 
@@ -182,6 +185,12 @@ impl Source {
             Keys::All => (String::new(), None),
             Keys::Above(last) => (format!("AND {} > $1", self.key), Some(last.to_string())),
             Keys::These(keys) => among(self.key, keys),
+            // That column has no index, but `pg_depend` leads from a table (1259) to the constraints (2606) that use it.
+            Keys::Among(REFERENCED_TABLE, oids) => {
+                let (filter, argument) = among(REFERENCED_TABLE, oids);
+                let dependents = "SELECT objid FROM pg_depend WHERE refclassid = 1259 AND refobjid = ANY ($1) AND classid = 2606";
+                (format!("{filter} AND oid = ANY (ARRAY({dependents}))"), argument)
+            }
             Keys::Among(column, oids) => among(column, oids),
             Keys::Named(names) => {
                 let element = |name: &str| format!("\"{}\"", name.replace('\\', "\\\\").replace('"', "\\\""));
@@ -284,7 +293,7 @@ pub(super) const ROLE_CATALOGS: [&str; 4] =
     ["pg_database", "pg_db_role_setting", "pg_roles", "pg_auth_members"];
 
 /// The objects of one database.
-pub(super) const SOURCES: [Source; 18] = [
+pub(super) const SOURCES: [Source; 19] = [
     Source::new("pg_database", "datname = current_database()", "datdba", |row| {
         Some(Definition::Database { owner: row.number()? })
     }),
@@ -339,11 +348,12 @@ pub(super) const SOURCES: [Source; 18] = [
         function,
     )
     .partial(Partial::Functions),
+    // The OIDs are those of the functions for the actions of foreign keys, which are taken from `pg_constraint`.
     Source::new(
         "pg_trigger",
-        "tgenabled <> 'D'",
+        "tgenabled <> 'D' AND tgfoid NOT BETWEEN 1646 AND 1655",
         concat!(
-            "tgrelid, tgtype, tgfoid, tgconstrrelid, tgisinternal, tgdeferrable, ",
+            "tgrelid, tgtype, tgfoid, tgisinternal, tgdeferrable, ",
             code!("tgqual", "{tree}", relation = "tgrelid")
         ),
         trigger,
@@ -409,6 +419,15 @@ pub(super) const SOURCES: [Source; 18] = [
         expression,
     )
     .partial(Partial::ReadCode("conrelid")),
+    // The copies of a key in the partitions of the referring table are left out, because their parent stands for them.
+    Source::new(
+        "pg_constraint",
+        "oid >= 16384 AND contype = 'f' AND (conparentid = 0 OR confrelid <> (SELECT referenced \
+         FROM (SELECT oid, confrelid FROM pg_constraint) p (parent, referenced) WHERE parent = conparentid))",
+        "confrelid, conrelid, confdeltype, confupdtype",
+        foreign_key,
+    )
+    .partial(Partial::Read(REFERENCED_TABLE)),
     Source::new("pg_operator", "oid >= 16384", "oprnamespace, oprname, oprcode::oid, oprleft, oprright", |row| {
         Some(Definition::Operator {
             schema: row.number()?,
@@ -546,18 +565,13 @@ fn trigger(row: &mut Fields<'_>) -> Option<Definition> {
     let relation = row.number()?;
     let bits = row.number()?;
     let function = row.number()?;
-    let other = row.number()?;
     let is_internal = row.flag()?;
     let is_deferrable = row.flag()?;
     let mut body = row.tree()?;
-    // The OIDs are those of `RI_FKey_cascade_del`, then of `…_cascade_upd`, `…_setnull_…` and `…_setdefault_…`.
-    body.objects.extend(match function {
-        1646 => Some((Access::Write(Events::DELETE), other)),
-        1647 | 1650..=1653 => Some((Access::Write(Events::UPDATE), other)),
-        // Before PostgreSQL 15, the copy of a trigger for a partition is internal, too.
-        _ if is_internal && function < FIRST_USER_OID => None,
-        _ => Some((Access::Call, function)),
-    });
+    // Before PostgreSQL 15, the copy of a trigger for a partition is internal, too.
+    if !is_internal || function >= FIRST_USER_OID {
+        body.objects.insert((Access::Call, function));
+    }
     body.is_deferred = is_deferrable && body.objects.contains(&(Access::Call, function));
     let kind = if bits & INSTEAD != 0 {
         Attachment::InsteadTrigger
@@ -566,12 +580,32 @@ fn trigger(row: &mut Fields<'_>) -> Option<Definition> {
     } else {
         Attachment::Expression
     };
-    let events = Events::of_trigger(bits);
-    if is_internal && other != 0 && events == Events::DELETE {
-        // The other table refers to this one, so TRUNCATE … CASCADE empties it.
-        body.objects.insert((Access::Write(Events::TRUNCATE), other));
+    Some(Definition::Attached { relation, kind, events: Events::of_trigger(bits), body })
+}
+
+/// Reads a foreign key, as code of the table that it refers to.
+///
+/// Its triggers would not tell enough. `TRUNCATE … CASCADE` also follows a key that is NOT ENFORCED, or whose triggers are
+/// disabled. The actions of such a key count, too, so that nothing changes when they begin to run.
+fn foreign_key(row: &mut Fields<'_>) -> Option<Definition> {
+    let relation = row.number()?;
+    let referring = row.number()?;
+    let mut body = Box::<Body>::default();
+    let mut events = Events::NONE;
+    body.objects.insert((Access::Write(Events::TRUNCATE), referring));
+    for event in [Events::DELETE, Events::UPDATE] {
+        let action = match row.letter()? {
+            // NO ACTION and RESTRICT.
+            'a' | 'r' => continue,
+            'c' => event,
+            _ => Events::UPDATE,
+        };
+        if action == Events::UPDATE {
+            events |= event;
+        }
+        body.objects.insert((Access::Write(action), referring));
     }
-    Some(Definition::Attached { relation, kind, events, body })
+    Some(Definition::Attached { relation, kind: Attachment::ForeignKey, events, body })
 }
 
 /// Reads a check of a table or of a domain.

@@ -131,10 +131,16 @@ fn ddl_marks_the_names_that_it_may_change() {
     ] {
         assert_eq!(changed(text).intersects(NameMask::TABLE_CODE), may_add_code, "{text}");
     }
-    for text in ["DROP TABLE t CASCADE", "ALTER TABLE t RENAME TO u", "DROP FUNCTION f CASCADE"] {
+    for text in [
+        "DROP TABLE t CASCADE",
+        "ALTER TABLE t RENAME TO u",
+        "DROP FUNCTION f CASCADE",
+        "ALTER TABLE t DROP n CASCADE",
+    ] {
         assert_eq!(changed(text), NameMask::ALL_BUT_EVENT_TRIGGERS, "{text}");
     }
     for text in [
+        "ALTER TABLE t ADD n int, ALTER CONSTRAINT c DEFERRABLE",
         "ALTER TYPE t ADD ATTRIBUTE n d",
         "ALTER EVENT TRIGGER e ENABLE",
         "CREATE EXTENSION e",

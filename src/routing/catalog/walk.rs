@@ -9,6 +9,7 @@ use super::default_paths::MAX_PATH;
 use super::effects::{Call, Declarations, Effects, UsedRelation, Via};
 use super::function_versions::FunctionVersions;
 use super::known_functions;
+use super::node_functions::{fails_on_standby, is_node_specific};
 use super::process_tables::{self, Reached};
 use super::row_choice::{ANY_OPERATOR, RowChoice, TableKeys, has_no_ties};
 use super::schema_cache::{
@@ -487,6 +488,9 @@ impl<'a> Walk<'a> {
             self.effects.depends_on |= relation.names;
         }
         self.effects.reads_any |= matches!(kind, RelationKind::Foreign | RelationKind::Catalog);
+        if kind == RelationKind::Foreign {
+            self.effects.foreign_source.get_or_insert_with(|| format!("table {name}").into());
+        }
         self.effects.sequences.is_opaque |= &*relation.name.name == "pg_sequences";
         self.effects.shows_calls |= origin.function.is_some();
         self.has_hidden_scan |= origin.via != Via::Text;
@@ -594,6 +598,7 @@ impl<'a> Walk<'a> {
         }
         self.effects.built_in_settings |= function.built_in_settings;
         self.effects.changed_settings |= function.own_settings;
+        self.note_unreplicated_data(&function, &name, &via, &origin);
 
         // Work out the origin of all that the function uses.
         let mut inner = origin.in_code();
@@ -642,6 +647,24 @@ impl<'a> Walk<'a> {
             self.add_call(name, via, function.volatility);
         }
         Some(())
+    }
+
+    /// Records a call whose result may not follow from the WAL, so that a standby could give another one.
+    fn note_unreplicated_data(&mut self, function: &Function, name: &Name, via: &Via, origin: &Origin) {
+        // What an audit trigger calls does not matter to the result of a read.
+        if origin.is_triggered {
+            return;
+        }
+        if *via == Via::Code && (is_node_specific(name) || fails_on_standby(name)) {
+            self.effects.hidden_node_function.get_or_insert_with(|| name.clone());
+        }
+        // Dynamic SQL can name any table. A library counts as unknown code, too, but hardly reads the foreign tables of users.
+        if function.body.code.changes.contains(&StateChange::Unknown)
+            && !function.is_in_unknown_library
+            && self.schema_cache.get(Key::Summary).is_some_and(|it: Summary| it.has_foreign_tables)
+        {
+            self.effects.foreign_source.get_or_insert_with(|| format!("function {name}").into());
+        }
     }
 
     /// Visits `now()` or a similar function, which counts for the view or the function that calls it.

@@ -55,12 +55,18 @@ impl RoutingInput<'_> {
             // The catalog query costs a round trip, so it is sent only if no other rule has decided.
             (None, Err(info_query)) => Decision::QueryCatalog(info_query),
             // A standby may serve the read, once it has replayed `required_commit`.
-            (None, Ok(_)) => Decision::Route(Route {
-                required_commit: self.required_commit(statement),
-                may_read_time: self.effects.time_reader.is_some(),
-                depends_on_session: self.depends_on_session(),
-                ..Route::new(Target::LoadBalanceNode, Reason::Read, WriteKind::No)
-            }),
+            (None, Ok(_)) => {
+                // Foreign data comes last, because an operator's rule can still make this a load-balanced read.
+                let (target, reason) = self
+                    .foreign_reason()
+                    .map_or((Target::LoadBalanceNode, Reason::Read), |reason| (Target::Primary, reason));
+                Decision::Route(Route {
+                    required_commit: self.required_commit(statement),
+                    may_read_time: self.effects.time_reader.is_some(),
+                    depends_on_session: self.depends_on_session(),
+                    ..Route::new(target, reason, WriteKind::No)
+                })
+            }
         }
     }
 

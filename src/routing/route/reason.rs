@@ -202,6 +202,9 @@ pub enum Reason {
     /// The nodes that a rule for statements demands are down, or lag more than it accepts.
     #[strum(to_string = "no node of its rule is usable and recent enough")]
     NoRuleNode,
+    /// Reads data that the WAL does not cover, so that no position proves a standby to be current.
+    #[strum(to_string = "may read foreign data through {0}")]
+    ForeignData(Box<str>),
     /// A rule for all reads of the session. Must be the last variant: these rules are numbered from here on.
     #[strum(to_string = "{0}")]
     Session(SessionRule),

@@ -2,21 +2,13 @@
 
 use super::config::CheckTemp;
 use super::input::RoutingInput;
-use super::{InfoQuery, OnWrite, Reason, SessionRule, WriteKind};
+use super::{InfoQuery, OnWrite, ReadAfterWrite, Reason, SessionRule, WriteKind};
 use crate::catalog::effects::{Call, UsedRelation, Via};
-use crate::catalog::process_tables::BACKEND_PID;
-use crate::catalog::schema_cache::RelationKind;
+use crate::catalog::node_functions::{
+    fails_on_standby, is_administrative, is_node_specific, shows_server_state,
+};
+use crate::catalog::schema_cache::{RelationKind, Volatility};
 use sql::{Kind, Name, Statement};
-
-/// Functions that fail on a standby although they are not volatile. Volatile functions need no list.
-const PRIMARY_FUNCTIONS: [&str; 4] =
-    ["txid_current", "pg_current_xact_id", "pg_walfile_name", "pg_walfile_name_offset"];
-
-/// Functions that report on their session or node: they must run on the primary, whatever their volatility.
-///
-/// Functions that begin with `pg_stat_` are treated the same way.
-const NODE_FUNCTIONS: [&str; 4] =
-    ["pg_backend_pid", "pg_export_snapshot", "pg_listening_channels", "pg_my_temp_schema"];
 
 impl RoutingInput<'_> {
     /// Returns why a read that writes nothing needs the primary.
@@ -96,11 +88,11 @@ impl RoutingInput<'_> {
             (via, Reason::RoleSetting)
         } else if let Some(call) = self.named_calls().find(|call| is_node_specific(&call.name)) {
             (&call.via, Reason::NodeFunction(call.name.clone()))
-        } else if effects.looks_up_process_id {
-            (&Via::Code, Reason::NodeFunction(Name::new(None, BACKEND_PID)))
         } else if self.writing_function().is_some() {
             // `route_read` reports the writing function, which is a more exact reason than the reasons below.
             return None;
+        } else if let Some(reason) = self.hidden_node_reason() {
+            return Some(reason);
         } else if let Some((via, name)) = effects.time_reader.as_ref()
             && self.needs_time_from_write_node()
         {
@@ -116,6 +108,38 @@ impl RoutingInput<'_> {
             return None;
         };
         Some(with_view(via, reason))
+    }
+
+    /// Returns the reason if a function or a policy asks for the state of its node.
+    fn hidden_node_reason(&self) -> Option<Reason> {
+        let effects = self.effects;
+        let is_call = |it: &&Call| {
+            it.via == Via::Code && it.volatility == Volatility::VolatileBuiltin && is_administrative(&it.name)
+        };
+        let is_view = |it: &&UsedRelation| it.kind == RelationKind::Catalog && shows_server_state(&it.name);
+        let function =
+            effects.hidden_node_function.as_ref().or_else(|| Some(&effects.calls.iter().find(is_call)?.name));
+        function
+            .cloned()
+            .map(Reason::NodeFunction)
+            .or_else(|| Some(Reason::SystemCatalog(effects.relations.iter().find(is_view)?.name.clone())))
+    }
+
+    /// True if the read calls a function that reports on its node, in any way.
+    fn calls_node_function(&self) -> bool {
+        self.effects.hidden_node_function.is_some()
+            || self.named_calls().any(|call| is_node_specific(&call.name))
+    }
+
+    /// Returns the reason if the read guarantees are on, and cannot be kept on a standby because of a foreign table.
+    ///
+    /// A write to a foreign table leaves nothing in the primary's WAL. And each server resolves the foreign address by itself, so
+    /// that `localhost` leads a standby to another standby, whose lag is unknown.
+    pub(super) fn foreign_reason(&self) -> Option<Reason> {
+        let config = self.config;
+        let source = self.effects.foreign_source.as_ref()?;
+        let has_guarantees = config.read_after_write != ReadAfterWrite::Off || config.monotonic_reads;
+        (has_guarantees && !config.quirks).then(|| Reason::ForeignData(source.clone()))
     }
 
     /// True if the writes of a transaction keep only the reads of the same tables on the primary.
@@ -140,11 +164,15 @@ impl RoutingInput<'_> {
         }
         let named = self.named_calls().find_map(|call| Some(with_view(&call.via, self.call_reason(call)?)));
         // Function lists override what the catalog says about writes inside functions, until a standby refuses the
-        // read.
-        let trusts_catalog = (lists.is_empty() && !self.config.quirks) || self.is_refused();
-        let hidden = || {
-            if trusts_catalog { effects.writing_function.clone().map(Reason::PrimaryFunction) } else { None }
+        // read. No standby can refuse one that needs the primary for its data, so its writes must count at once.
+        let avoids_standbys = || {
+            self.calls_node_function()
+                || self.hidden_node_reason().or_else(|| self.foreign_reason()).is_some()
         };
+        let trusts_catalog =
+            || (!self.config.quirks && (lists.is_empty() || avoids_standbys())) || self.is_refused();
+        let hidden =
+            || effects.writing_function.clone().filter(|_| trusts_catalog()).map(Reason::PrimaryFunction);
         // A function list may mark a function in which the catalog shows no write. Its tables are unknown then.
         let is_listed_only = || {
             let is_of_user = |call: &Call| !call.volatility.is_builtin() && self.call_reason(call).is_some();
@@ -190,8 +218,7 @@ impl RoutingInput<'_> {
     /// the standby rejects such a read, the primary repeats it, unless the read needs the snapshot for a table.
     pub(super) fn needs_primary(&self, statement: &Statement) -> bool {
         let is_session_function = |name: &Name| {
-            is_node_specific(name)
-                || name.name.contains("advisory")
+            name.name.contains("advisory")
                 || (statement.relations.iter().all(|relation| relation.name.starts_with("pg_"))
                     && (fails_on_standby(name) || &*name.name == "pg_is_in_recovery"))
         };
@@ -201,7 +228,8 @@ impl RoutingInput<'_> {
             || !statement.set_config.is_empty()
             || self.session().history.unknown_setting
             || statement.functions.iter().any(is_session_function)
-            || self.effects.looks_up_process_id
+            || self.calls_node_function()
+            || self.foreign_reason().is_some()
             || self.state_reason().is_some()
     }
 
@@ -221,18 +249,6 @@ fn with_view(via: &Via, reason: Reason) -> Reason {
         Via::View(view) => Reason::View(view.clone(), Box::new(reason)),
         Via::Text | Via::Code => reason,
     }
-}
-
-fn fails_on_standby(name: &Name) -> bool {
-    may_be_builtin(name) && PRIMARY_FUNCTIONS.contains(&&*name.name)
-}
-
-fn is_node_specific(name: &Name) -> bool {
-    may_be_builtin(name) && (NODE_FUNCTIONS.contains(&&*name.name) || name.name.starts_with("pg_stat_"))
-}
-
-fn may_be_builtin(name: &Name) -> bool {
-    name.schema.as_deref().is_none_or(|schema| schema == "pg_catalog")
 }
 
 /// True if a pattern matches the name, alone or with the schema given in the query.

@@ -386,7 +386,6 @@ fn functions_by_volatility() {
             ("SELECT my.txid_current()", READ),
             ("SELECT hides_write()", "P W | function hides_write fails on a standby"),
             ("SELECT reads_sequence()", "P | reads sequence seq"),
-            ("SELECT txid_current_if_assigned()", READ),
             ("SELECT lower('A'), now(), current_timestamp", READ),
             ("SELECT * FROM temp WHERE vol()", "P W | reads temporary table temp"),
             ("SELECT vol() FROM pg_class", "P W | reads system catalog pg_class"),
@@ -405,6 +404,7 @@ fn node_dependent_functions_run_on_primary() {
             ("SELECT pg_backend_pid()", &of("pg_backend_pid")),
             ("SELECT * FROM pg_catalog.pg_listening_channels()", &of("pg_catalog.pg_listening_channels")),
             ("SELECT pg_stat_get_live_tuples(1)", &of("pg_stat_get_live_tuples")),
+            ("SELECT txid_current_if_assigned()", &of("txid_current_if_assigned")),
             ("SELECT my.pg_my_temp_schema()", READ),
         ],
     );

@@ -186,6 +186,56 @@ mod hosts {
         assert!(stale.is_empty(), "{stale:#?}");
     }
 
+    /// Runs each DDL and then its write, which removes the rows of `child`, while the standby lacks that write.
+    pub(super) fn assert_cascades_are_seen(version: Option<u32>, cases: &[(&str, &str, &str)]) {
+        let cluster = Cluster::private_with_standbys(version, 1);
+        let application = Application::start(&cluster, "", |conf| conf);
+        let (mut client, mut reader) = (application.client(), application.client());
+        let mut replay = Replay::of(&cluster);
+        let is_stale = |(key, ddl, write): &&(&str, &str, &str)| {
+            client.run(&[&format!(
+                "DROP TABLE IF EXISTS rest, child, parent; CREATE TABLE parent (n int PRIMARY KEY) PARTITION BY LIST (n);
+                 CREATE TABLE first PARTITION OF parent FOR VALUES IN (1); INSERT INTO parent VALUES (1);
+                 CREATE TABLE child (n int CONSTRAINT k REFERENCES parent {key}) PARTITION BY LIST (n);
+                 CREATE TABLE rest PARTITION OF child DEFAULT; INSERT INTO child VALUES (1)"
+            )]);
+            // The effects of the write are known from before the DDL. No statement names the child in between, because that
+            // would wait for a check of the catalog.
+            client.run(&[&format!("PGPOOL EXPLAIN ROUTE {write}"), ddl]);
+            replay.catch_up();
+            application.wait_for_standby(&mut reader, "parent");
+            replay.pause();
+            client.run(&[write]);
+            let read = "SELECT count(n) FROM rest";
+            assert_eq!(application.direct().query_value(read), "0", "{write}");
+            reader.query_value(read) != "0"
+        };
+        let stale: Vec<_> = cases.iter().filter(is_stale).collect();
+        assert!(stale.is_empty(), "{stale:#?}");
+    }
+
+    #[test]
+    fn write_follows_a_foreign_key_with_or_without_triggers() {
+        let index = "CREATE INDEX ON child (n)";
+        assert_cascades_are_seen(
+            None,
+            &[
+                (
+                    "",
+                    "ALTER TABLE parent DISABLE TRIGGER ALL; ALTER TABLE first DISABLE TRIGGER ALL",
+                    "TRUNCATE parent CASCADE",
+                ),
+                ("ON DELETE SET NULL", index, "DELETE FROM first"),
+                ("ON DELETE CASCADE", "ALTER TABLE child DETACH PARTITION rest", "DELETE FROM first"),
+                (
+                    "",
+                    "ALTER TABLE child DROP CONSTRAINT k, ADD FOREIGN KEY (n) REFERENCES parent ON DELETE CASCADE",
+                    "DELETE FROM first",
+                ),
+            ],
+        );
+    }
+
     #[test]
     fn lagging_standby_serves_reads_after_unrelated_writes() {
         let cluster = Cluster::private_with_standbys(None, 1);
@@ -204,5 +254,22 @@ mod hosts {
         };
         let on_primary: Vec<_> = UNRELATED.iter().filter(is_on_primary).collect();
         assert!(on_primary.is_empty(), "{on_primary:#?}");
+    }
+}
+
+mod interop {
+    #[test]
+    fn write_follows_a_foreign_key_that_was_not_enforced() {
+        super::hosts::assert_cascades_are_seen(
+            Some(18),
+            &[
+                ("NOT ENFORCED", "CREATE INDEX ON child (n)", "TRUNCATE parent CASCADE"),
+                (
+                    "ON DELETE CASCADE NOT ENFORCED",
+                    "ALTER TABLE child ALTER CONSTRAINT k ENFORCED",
+                    "DELETE FROM parent",
+                ),
+            ],
+        );
     }
 }

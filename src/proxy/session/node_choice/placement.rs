@@ -281,12 +281,18 @@ impl NodeChooser {
 
     /// Applies the routing rules, and caches the route if other sessions can use it.
     fn decide(&self, ctx: &mut Ctx<'_>, core: &mut Core, query: &ParsedQuery, text: &[u8]) -> Decision {
-        let decision = apply_rule(ctx, core, self.session_node, (query, text), route::decide);
+        let mut decision = apply_rule(ctx, core, self.session_node, (query, text), route::decide);
         // A route that depends on this session's own state must not be stored for other sessions.
         if let Decision::Route(route) = &decision
             && core.state.shares_routes(ctx)
         {
             cache_route(ctx, core, (query, text), route);
+        }
+        // An operator whose rule chooses the nodes of a read knows where its foreign tables lead.
+        if let Decision::Route(route @ Route { reason: Reason::ForeignData(_), .. }) = &mut decision
+            && !core.state.rules(ctx, query, text).demand().is_empty()
+        {
+            (route.target, route.reason) = (Target::LoadBalanceNode, Reason::Read);
         }
         if log::enabled(log::Level::Debug1) {
             log_decision(&decision);

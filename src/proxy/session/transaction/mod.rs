@@ -181,7 +181,7 @@ fn may_read_tables(statement: &Statement, effects: &Effects) -> bool {
     let changes_setting =
         |state: &LeftState| matches!(state.change, StateChange::Setting(_) | StateChange::AnySetting);
     let calls_user_code = !statement.functions.is_empty()
-        && effects.user_function().is_some()
+        && (effects.user_function().is_some() || effects.hidden_node_function.is_some())
         && !effects.states.iter().any(changes_setting);
     let only_reads = is_read(&statement.kind) && !statement.modifies && !statement.row_locks;
     matches!(statement.kind, Kind::Do | Kind::Call)

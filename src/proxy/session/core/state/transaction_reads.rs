@@ -112,9 +112,12 @@ impl ServerState {
     }
 }
 
-/// True if other sessions will read with the snapshot of the statement. They can import it only on the write node.
+/// True if the statement returns its snapshot. Other sessions can import it only on the write node, and only there it lists the
+/// open transactions.
 pub(crate) fn exports_snapshot(statement: &Statement) -> bool {
-    statement.functions.iter().any(|function| &*function.name == "pg_export_snapshot")
+    statement.functions.iter().any(|function| {
+        matches!(&*function.name, "pg_export_snapshot" | "pg_current_snapshot" | "txid_current_snapshot")
+    })
 }
 
 pub(crate) fn is_read(kind: &Kind) -> bool {
