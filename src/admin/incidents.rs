@@ -11,7 +11,7 @@ report! {
     pub struct IncidentReport {
         /// Number of the event for its start. The event for its end has the same value here. 0 for a silent supervisor.
         id: u64,
-        /// process_silent, second_primary, not_listening, blocked_pool, refused_logins, lag, recovery_conflict, node_slow, slow_statement, state_unsaved, only_instance_off, other_instance or migration.
+        /// process_silent, second_primary, not_listening, blocked_pool, refused_logins, lag, recovery_conflict, node_slow, slow_statement, setting_logins, state_unsaved, only_instance_off, other_instance or migration.
         kind: &'static str,
         /// critical, warning, or info (no problem).
         #[schemars(with = "String")]

@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use super::computed_settings::{self, COMPUTED_NAME};
 use super::setting_groups::{SettingGroups, may_be_time};
+use super::setting_resets::SettingReset;
 use super::statement::{Kind, Name, SetConfig, Statement, is_false};
 use super::time_dependent::has_time_keyword;
 use super::tokens::token_end;
@@ -46,7 +47,7 @@ const MAX_NAME: usize = 63;
 const MAX_NESTED_CALLS: usize = 8;
 
 /// Words after which a statement begins.
-const BEFORE_STATEMENT: [&str; 7] = ["", ";", "begin", "then", "else", "loop", "atomic"];
+pub(super) const BEFORE_STATEMENT: [&str; 7] = ["", ";", "begin", "then", "else", "loop", "atomic"];
 
 /// Keywords that often precede a parenthesis. Others only cost a lookup.
 const NO_FUNCTIONS: [&str; 22] = [
@@ -208,8 +209,11 @@ pub struct Code {
     pub reads_settings: bool,
     /// The changes of settings that end with the transaction or with the function.
     pub local_changes: BTreeSet<StateChange>,
-    /// The constant names that it passes to `current_setting`, in lower case.
-    pub read_settings: BTreeSet<Box<str>>,
+    /// The patterns of the custom settings for which it may tell NULL from an empty value (`setting_reads.rs`).
+    pub strict_reads: BTreeSet<Box<str>>,
+    /// The custom settings that it reads somewhere without telling them apart.
+    pub lenient_reads: BTreeSet<Box<str>>,
+    pub resets: BTreeSet<SettingReset>,
     /// The statement has a literal that may be a time.
     pub has_time_literal: bool,
     /// The statement may have a literal such as `'now'`, whose value depends on when the server reads it.
@@ -246,6 +250,7 @@ impl Code {
         }
         if let Some(source) = source {
             code.note_custom_settings(source);
+            code.strict_reads.extend(code.custom_settings.iter().filter(|name| !name.is_empty()).cloned());
             code.unnamed_settings = computed_settings::unnamed_settings_in_strings(source);
         }
         code
@@ -311,7 +316,9 @@ impl Code {
         self.changed_settings |= other.changed_settings;
         self.reads_settings |= other.reads_settings;
         self.local_changes.extend(other.local_changes.iter().cloned());
-        self.read_settings.extend(other.read_settings.iter().cloned());
+        self.strict_reads.extend(other.strict_reads.iter().cloned());
+        self.lenient_reads.extend(other.lenient_reads.iter().cloned());
+        self.resets.extend(other.resets.iter().cloned());
         self.has_time_literal |= other.has_time_literal;
         self.has_unstable_literal |= other.has_unstable_literal;
         self.custom_settings.extend(other.custom_settings.iter().cloned());
@@ -376,11 +383,6 @@ impl Code {
             self.reads_time |= TIME_WORDS.iter().any(|word| token.eq_ignore_ascii_case(word));
             self.shows_calls |= matches!(*token, "open" | "fetch" | "move" | "raise" | "assert");
             self.reads_settings |= SETTING_WORDS.contains(&token.trim_matches('"'));
-            if let ["current_setting", "(", name, ..] = rest
-                && self.read_settings.len() < MAX_ITEMS
-            {
-                self.read_settings.extend(literal(name).map(|name| name.to_lowercase().into()));
-            }
             self.has_time_literal |= literal(token).is_some_and(|text| may_be_time(&text));
             self.has_unstable_literal |=
                 *token == "regrole" || literal(token).is_some_and(|text| has_time_keyword(text.as_bytes()));
@@ -415,6 +417,8 @@ impl Code {
         }
         tokens.split(|token| *token == ";").for_each(|statement| self.note_objects(statement));
         self.note_declarations(&tokens);
+        self.note_reads(&tokens);
+        self.note_resets(&tokens);
         self.note_operators(text);
         owned
     }
@@ -665,7 +669,7 @@ pub(super) fn literal(token: &str) -> Option<String> {
 }
 
 /// Splits the tokens after an opening parenthesis at its commas.
-fn split_arguments<'a>(tokens: &'a [&'a str]) -> Vec<&'a [&'a str]> {
+pub(super) fn split_arguments<'a>(tokens: &'a [&'a str]) -> Vec<&'a [&'a str]> {
     let mut arguments = Vec::new();
     let mut from = 0;
     let mut depth = 0_usize;
@@ -688,7 +692,7 @@ fn split_arguments<'a>(tokens: &'a [&'a str]) -> Vec<&'a [&'a str]> {
 }
 
 /// True if `set_config` with these arguments certainly lasts only for the transaction.
-fn is_local_call(arguments: &[&[&str]]) -> bool {
+pub(super) fn is_local_call(arguments: &[&[&str]]) -> bool {
     let is_true = |token: &str| token == "true" || literal(token).is_some_and(|text| !is_false(&text));
     matches!(arguments.get(2), Some([local] | [local, ":", ":", _]) if is_true(local))
 }
@@ -733,7 +737,7 @@ fn change_of_command(tokens: &[&str]) -> Option<StateChange> {
 }
 
 /// Returns the change by SET or RESET with these further tokens.
-fn setting(tokens: &[&str]) -> StateChange {
+pub(super) fn setting(tokens: &[&str]) -> StateChange {
     let name = match tokens {
         [prefix, ".", name, ";" | "=" | "to", ..] | [prefix, ".", name] if is_name(name) => {
             format!("{prefix}.{name}")

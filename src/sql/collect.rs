@@ -121,10 +121,16 @@ fn set_config(args: &NodeList) -> SetConfig {
         };
         match node {
             Node::ParamRef(it) => u16::try_from(it.number).ok().map(Argument::Parameter),
+            node if is_null(node) => Some(Argument::Null),
             node => constant(node).map(|text| Argument::Constant(text.into())),
         }
     });
     SetConfig::new(std::array::from_fn(|_| arguments.next().flatten().unwrap_or(Argument::Other)))
+}
+
+fn is_null(node: Node<'_>) -> bool {
+    let node = if let Node::TypeCast(cast) = node { cast.arg() } else { node };
+    matches!(node, Node::A_Const(value) if value.val().is_none())
 }
 
 /// True if the value of the parameter tells a standby from the primary.

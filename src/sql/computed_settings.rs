@@ -18,6 +18,21 @@ use super::code::{Code, StateChange, is_name, literal};
 /// Stands for a computed name among [`Code::custom_settings`].
 pub const COMPUTED_NAME: &str = "";
 
+/// True if the name of a setting equals a pattern. A `*` at the end of the pattern stands for any rest.
+pub fn matches_name(pattern: &str, name: &str) -> bool {
+    pattern.strip_suffix('*').map_or(pattern == name, |prefix| name.starts_with(prefix))
+}
+
+/// Returns the pattern for the names that the tokens of an argument may stand for, in lower case.
+pub(super) fn name_pattern(argument: &[&str]) -> Box<str> {
+    let pattern = match argument {
+        [name] | [name, ":", ":", _] => literal(name),
+        [prefix, "|", "|", ..] => literal(prefix).map(|prefix| prefix + "*"),
+        _ => None,
+    };
+    pattern.as_deref().unwrap_or("*").to_lowercase().into()
+}
+
 /// True if the text may ask for a setting by a name that is not one literal. The call may itself be inside a literal.
 pub(super) fn reads_computed_name(text: &str) -> bool {
     let is_literal = |arguments: &str| {

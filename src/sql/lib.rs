@@ -18,6 +18,7 @@
 //! | Does code set or read a setting by a computed name? | `sql/computed_settings.rs` |
 //! | Which columns does code compare with a call such as `pg_backend_pid()`? | `sql/call_uses.rs` |
 //! | Does a PL/Python function keep the data of its caller? | `sql/python.rs` |
+//! | Does code reset a setting, or tell NULL from an empty value? | `sql/setting_resets.rs`, `sql/setting_reads.rs` |
 //! | Where is PostgreSQL's grammar called, and with how much text? | `sql/pg_parse.rs` |
 //! | How is the syntax of PostgreSQL 19 parsed? | `sql/newer_syntax.rs` |
 //! | How is a text classified that the grammar refuses? | by its words, in `sql/unparsed.rs` |
@@ -61,6 +62,8 @@ mod row_choice;
 mod selecting_value;
 mod sequence_calls;
 mod setting_groups;
+mod setting_reads;
+mod setting_resets;
 mod settings;
 mod statement;
 mod template;
@@ -74,7 +77,7 @@ mod volatile_calls;
 pub use call_uses::{CallUse, call_uses};
 pub use code::{Access, Code, Events, StateChange, identifier, is_path_setting};
 pub use collect::is_role_setting;
-pub use computed_settings::COMPUTED_NAME;
+pub use computed_settings::{COMPUTED_NAME, matches_name};
 pub use copy_defaults::{AddedValue, CopyAdditions, RowFormat};
 pub use effect::{StatementEffect, WriteKind};
 pub use evicted_keys::EvictedKeys;
@@ -97,6 +100,8 @@ pub use row_choice::{Choice, Column, OrderedJoin, has_distinct_positions, may_ch
 pub use selecting_value::{SelectingValue, selecting_value};
 pub use sequence_calls::{SequenceCall, sequence_calls};
 pub use setting_groups::SettingGroups;
+pub use setting_reads::{UnsetValues, has_strict_read};
+pub use setting_resets::SettingReset;
 pub use settings::{
     Argument, CLIENT_CHECK_INTERVAL, NAME_CONTEXT, TRANSACTION_LIMITS, disturbs_next_setting, is_placeholder,
     is_plain_setting, may_need_privilege, milliseconds, named_settings,

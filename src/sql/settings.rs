@@ -93,6 +93,8 @@ pub enum Argument {
     Constant(Box<str>),
     /// With its number, from 1.
     Parameter(u16),
+    /// As the value, it resets the setting.
+    Null,
     Other,
 }
 
@@ -139,46 +141,59 @@ impl SetConfig {
                 let local = Argument::Constant(local.to_string().into());
                 *self = SetConfig::new([Argument::Constant(name.clone()), Argument::Other, local]);
             }
+            SetConfig::Unknown { arguments, .. } if arguments[1] == Argument::Null => {}
             SetConfig::Unknown { arguments, .. } => arguments[1] = Argument::Other,
         }
     }
 }
 
 impl ParsedQuery {
-    /// Returns the text with the values of its parameters in the calls of `set_config`; `None` if they have none.
+    /// Returns its calls of `set_config` with the values of their parameters; `None` if all are known without. `parameter` returns
+    /// `None` for NULL, and fails if the value has not arrived.
     ///
     /// Values that are not ASCII depend on the encoding, and stay unknown. A local call stays `Unknown`, too, and keeps its
     /// transaction on one node. Only its `arguments` get the values.
-    pub fn with_bound_settings<'a>(
+    pub fn bound_calls<'a, E>(
         &self,
-        parameter: impl Fn(u16) -> Option<&'a [u8]>,
-    ) -> Option<ParsedQuery> {
-        self.single()?.set_config.iter().find(|it| matches!(it, SetConfig::Unknown { .. }))?;
+        parameter: impl Fn(u16) -> Result<Option<&'a [u8]>, E>,
+    ) -> Option<Vec<SetConfig>> {
+        let calls = &self.single()?.set_config;
+        calls.iter().find(|it| matches!(it, SetConfig::Unknown { .. }))?;
         let resolve = |at: usize, argument: &Argument| match argument {
             Argument::Parameter(number) => match parameter(*number) {
+                Ok(None) => Argument::Null,
                 // A boolean in binary format.
-                Some([flag @ (0 | 1)]) if at == 2 => Argument::Constant(flag.to_string().into()),
-                Some(text) if text.iter().all(|byte| (b' '..=b'~').contains(byte)) => {
+                Ok(Some([flag @ (0 | 1)])) if at == 2 => Argument::Constant(flag.to_string().into()),
+                Ok(Some(text)) if text.iter().all(|byte| (b' '..=b'~').contains(byte)) => {
                     Argument::Constant(String::from_utf8_lossy(text).into())
                 }
                 _ => Argument::Other,
             },
             other => other.clone(),
         };
-        let mut bound = self.clone();
-        for call in bound.statements.iter_mut().flat_map(|it| &mut it.set_config) {
-            if let SetConfig::Unknown { arguments, .. } = call {
-                let values: [Argument; 3] = std::array::from_fn(|at| resolve(at, &arguments[at]));
-                *call = SetConfig::new(values.clone());
-                if matches!(call, SetConfig::Known { local: true, .. }) {
-                    call.distrust();
-                }
-                if let SetConfig::Unknown { arguments, .. } = call {
-                    **arguments = values;
-                }
+        let bind = |call: &SetConfig| {
+            let SetConfig::Unknown { arguments, .. } = call else { return call.clone() };
+            let values: [Argument; 3] = std::array::from_fn(|at| resolve(at, &arguments[at]));
+            let mut call = SetConfig::new(values.clone());
+            if matches!(call, SetConfig::Known { local: true, .. }) {
+                call.distrust();
             }
+            if let SetConfig::Unknown { arguments, .. } = &mut call {
+                **arguments = values;
+            }
+            call
+        };
+        Some(calls.iter().map(bind).collect())
+    }
+
+    /// Returns the text with these results of [`ParsedQuery::bound_calls`].
+    #[must_use]
+    pub fn with_calls(&self, calls: Vec<SetConfig>) -> ParsedQuery {
+        let mut bound = self.clone();
+        if let Some(statement) = bound.statements.first_mut() {
+            statement.set_config = calls;
         }
-        Some(bound)
+        bound
     }
 }
 

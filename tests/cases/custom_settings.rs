@@ -1,6 +1,9 @@
 //! A session that has never had a custom setting sees NULL for it, whatever other sessions have done on the pooled connections.
 
+use std::collections::BTreeSet;
+
 use super::fixture::{Fixture, reads_on_node_1};
+use super::incidents::incident;
 use super::moved_connections::Setup;
 use super::small_pool::compete;
 use crate::harness::balancer::Conf;
@@ -167,6 +170,108 @@ fn sessions_that_all_set_it_need_no_further_connection() {
             }
         }
     }
+}
+
+#[test]
+fn name_of_a_setting_is_taken_from_the_bind() {
+    const SET: &str = "SELECT set_config($1, $2, true)";
+    const STATE: &str = "INSERT INTO audited VALUES ('nobody')
+        RETURNING concat_ws(' ', who, current_setting('app.tenant'), current_setting('app.team')), pg_backend_pid()";
+    let settings = [["app.tenant", "7"], ["app.team", "8"]];
+    let ways: [&dyn Fn(&mut Client); 3] = [
+        &|client: &mut Client| {
+            settings.iter().for_each(|values| _ = client.extended(SET, values).succeeded())
+        },
+        &|client: &mut Client| {
+            client.parse("set", SET).describe('S', "set").sync().send().read_until_ready().succeeded();
+            for values in &settings {
+                client.bind("", "set", values).execute("", 0).sync().send().read_until_ready().succeeded();
+            }
+        },
+        &|client: &mut Client| {
+            for values in &settings {
+                client.parse("", SET).bind("", "", values).execute("", 0);
+            }
+            client.sync().send().read_until_ready().succeeded();
+        },
+    ];
+    let fixture = start(small_pool);
+    for (number, set) in ways.into_iter().enumerate() {
+        fixture.run(&SET_LOCAL);
+        let mut processes = BTreeSet::new();
+        for _ in 0..3 {
+            let mut client = fixture.client();
+            client.run(&["BEGIN"]);
+            set(&mut client);
+            let mut row = client.query(STATE).succeeded().rows().remove(0);
+            assert_eq!(row[0].as_deref(), Some("nobody 7 8"), "way {number}");
+            processes.extend(row.pop());
+            client.run(&["COMMIT"]);
+            client.terminate();
+        }
+        assert_eq!(processes.len(), 1, "way {number}");
+    }
+}
+
+/// Returns a table with a trigger that guards against recursion. `{}` in `is_busy` stands for the value of its setting.
+fn guarded_table(is_busy: &str) -> String {
+    let is_busy = is_busy.replace("{}", "current_setting('audit.busy', true)");
+    format!(
+        "CREATE TABLE guarded (n int);
+        CREATE FUNCTION guard() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
+            IF {is_busy} THEN RETURN NULL; END IF;
+            PERFORM set_config('audit.busy', 'on', true);
+            INSERT INTO guarded VALUES (2);
+            PERFORM set_config('audit.busy', '', true);
+            RETURN NULL; END $$;
+        CREATE TRIGGER guard AFTER INSERT ON guarded FOR EACH ROW EXECUTE FUNCTION guard();
+        CREATE VIEW busy AS SELECT nullif(current_setting('audit.busy', true), ''),
+            coalesce(current_setting('audit.busy', true), 'off') = 'on' AS a,
+            current_setting('audit.busy', true) IS DISTINCT FROM 'on' AS b"
+    )
+}
+
+const GUARDED_WRITE: &str = "INSERT INTO guarded VALUES (1) RETURNING pg_backend_pid()";
+
+#[test]
+fn code_that_treats_null_as_empty_needs_no_login() {
+    for (change, is_busy) in [
+        (small_pool as fn(Conf) -> Conf, "coalesce({}, '') = 'on'"),
+        (small_pool, "{} = 'on'"),
+        (pgpool_conf, "nullif({}, '') IS NOT NULL"),
+    ] {
+        let fixture = start(change);
+        fixture.run(&[&guarded_table(is_busy), GUARDED_WRITE]);
+        let first = last_value(&fixture, &[GUARDED_WRITE], false);
+        let ways = [
+            &[GUARDED_WRITE][..],
+            &["BEGIN", "SELECT 1", "TABLE busy", GUARDED_WRITE, "COMMIT"],
+            &["TABLE busy", GUARDED_WRITE],
+        ];
+        for (number, statements) in ways.into_iter().cycle().take(25).enumerate() {
+            assert_eq!(last_value(&fixture, statements, number % 2 == 0), first, "{is_busy}: {statements:?}");
+        }
+
+        // A client can still tell the difference itself.
+        let read = "SELECT coalesce(current_setting('audit.busy', true), 'unset')";
+        assert_eq!(last_value(&fixture, &[read], false), "unset");
+        fixture.run(&[GUARDED_WRITE]);
+        assert_eq!(fixture.client().query("SHOW audit.busy").error_code(), "42704");
+    }
+}
+
+#[test]
+fn frequent_logins_for_a_setting_are_an_incident() {
+    let fixture = start(|conf| small_pool(conf).set("rest_api_enabled", "on"));
+    fixture.run(&[&guarded_table("{} IS NOT NULL")]);
+    let processes: BTreeSet<String> =
+        (0..15).map(|_| last_value(&fixture, &[GUARDED_WRITE], false)).collect();
+    assert_eq!(processes.len(), 15);
+    let found = incident(&fixture.balancer, "setting_logins", "ongoing").to_string();
+    assert!(found.contains("server logins for the setting audit.busy"), "{found}");
+    fixture
+        .balancer
+        .wait_log("SET audit.busy = '', or let all code read it as nullif(current_setting(…, true), '').");
 }
 
 #[test]

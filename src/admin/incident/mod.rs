@@ -18,6 +18,7 @@
 //! Detectors measure in milliseconds of CLOCK_MONOTONIC, so a change of the system time causes no incident.
 
 mod conflicts;
+mod custom_settings;
 mod episodes;
 mod host_identity;
 mod instances;
@@ -32,6 +33,7 @@ mod saved;
 mod slow_nodes;
 
 pub use conflicts::{ConflictDetector, FEEDBACK_ADVICE};
+pub use custom_settings::CustomSettingDetector;
 pub use host_identity::HostIdentityDetector;
 pub use instances::InstanceDetector;
 pub use lag::LagDetector;

@@ -14,8 +14,8 @@ use std::time::{Duration, Instant};
 
 use super::service::{self, Flow, NoCommand, Service};
 use admin::incident::{
-    ConflictDetector, HostIdentityDetector, InstanceDetector, LagDetector, LoginDetector, Now, PoolDetector,
-    SecondPrimaryDetector, SlowNodeDetector,
+    ConflictDetector, CustomSettingDetector, HostIdentityDetector, InstanceDetector, LagDetector,
+    LoginDetector, Now, PoolDetector, SecondPrimaryDetector, SlowNodeDetector,
 };
 use admin::ipc::child_context::ChildContext;
 use admin::ipc::message::{Request, StopMode};
@@ -46,6 +46,7 @@ pub fn run(context: ChildContext) -> ! {
             lag: LagDetector::default(),
             conflicts: ConflictDetector::default(),
             logins: LoginDetector::default(),
+            custom_settings: CustomSettingDetector::default(),
             pools: PoolDetector::default(),
             primaries: SecondPrimaryDetector::default(),
             slow_nodes: SlowNodeDetector::default(),
@@ -70,6 +71,7 @@ struct Watch {
     lag: LagDetector,
     conflicts: ConflictDetector,
     logins: LoginDetector,
+    custom_settings: CustomSettingDetector,
     pools: PoolDetector,
     primaries: SecondPrimaryDetector,
     slow_nodes: SlowNodeDetector,
@@ -127,6 +129,7 @@ impl Watch {
         }
         notes.extend(self.instances.update(segment, config, now));
         notes.extend(self.logins.update(&segment.refused_logins, now));
+        notes.extend(self.custom_settings.update(&segment.spoiled_connections, now));
         notes.extend(self.conflicts.update(
             &segment.recovery_conflicts,
             nodes.iter().map(|(id, _)| *id),

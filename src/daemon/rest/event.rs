@@ -30,7 +30,7 @@ report! {
         at: f64 => bctl(2, "Time").time(),
         /// Event type: node_status, primary, role, failover_start, failover_refused, failover, failover_end,
         /// failback, promotion, replication, recovery, rewind, reload, pause, resume, command, process_crash, start or stop. Incidents:
-        /// process_silent, second_primary, not_listening, blocked_pool, refused_logins, lag, recovery_conflict, node_slow, slow_statement, state_unsaved, only_instance_off, other_instance or migration. Readings:
+        /// process_silent, second_primary, not_listening, blocked_pool, refused_logins, lag, recovery_conflict, node_slow, slow_statement, setting_logins, state_unsaved, only_instance_off, other_instance or migration. Readings:
         /// health_check, statistics, process_start or ai. A stream may also contain missed, which reports lost
         /// events.
         kind: &'static str => bctl(3, "Kind").major(),

@@ -32,8 +32,9 @@ use std::rc::Rc;
 
 use serde::{Deserialize, Serialize};
 
-use super::ServerConn;
 use super::class::Class;
+use super::{CheckoutRequest, Key, Pool, ServerConn};
+use base::types::NodeId;
 use state::shm::stable_hash;
 
 /// Stands for the names that only the server knows.
@@ -53,6 +54,8 @@ struct Names {
 }
 
 impl DefinedSettings {
+    pub(crate) const NONE: &'static DefinedSettings = &DefinedSettings(None);
+
     #[inline]
     pub(crate) fn is_empty(&self) -> bool {
         self.0.is_none()
@@ -67,6 +70,22 @@ impl DefinedSettings {
     /// Adds a name in lower case. An empty one stands for a name that is computed at run time.
     pub(crate) fn add(&mut self, name: &str) {
         self.add_hash(if name.is_empty() { ANY_NAME } else { stable_hash(&name) });
+    }
+
+    /// True if a session with these settings has had the one with this name.
+    pub(crate) fn has_name(&self, name: &str) -> bool {
+        self.has(if name.is_empty() { ANY_NAME } else { stable_hash(&name) })
+    }
+
+    /// Returns these settings with one name in the place of a whole group of names, whether they include any of those or not.
+    pub(crate) fn with_group(&self, group: &[Box<str>]) -> DefinedSettings {
+        let members: Vec<u64> = group.iter().map(|name| stable_hash(&&**name)).collect();
+        let mut result = DefinedSettings::default();
+        let others = self.hashes().iter().copied().filter(|hash| !members.contains(hash));
+        for hash in others.chain((!members.is_empty()).then(|| stable_hash(&members))) {
+            result.add_hash(hash);
+        }
+        result
     }
 
     /// True if a session with these settings has had all the `other` ones. Unknown names count as all names.
@@ -137,6 +156,32 @@ impl ServerConn {
         if self.class != Class::BOUND {
             self.class = self.class.with_settings(self.setting_mask());
         }
+    }
+}
+
+impl Pool {
+    /// True if there are idle connections with this key, but their custom settings keep a strict request from using them.
+    pub(crate) fn has_only_unfit_connections(
+        &mut self,
+        node: NodeId,
+        key: &Key,
+        request: CheckoutRequest<'_>,
+    ) -> bool {
+        if !request.setting_mask.is_strict {
+            return false;
+        }
+        let mut has_unfit = false;
+        for connection in
+            self.connections.iter().filter(|it| it.node == node && it.is_idle() && *it.key == *key)
+        {
+            if request.setting_mask.may_use(connection.setting_mask()) {
+                return false;
+            }
+            has_unfit = true;
+        }
+        let (shm, class) = (&self.connections.shm, request.class(key));
+        (has_unfit || self.moves.has_usable_elsewhere(shm, node, class.without_settings()))
+            && !self.moves.has_usable_elsewhere(shm, node, class)
     }
 }
 

@@ -55,6 +55,8 @@ pub enum InternalQuery {
     Savepoint,
     /// Removes what other sessions have left.
     Discard(Leftover),
+    /// Gives the client's startup options their values again after code has reset them.
+    Repair,
     /// Repeats a PREPARE of the session on this connection.
     Prepare,
     /// Runs a statement of `reset_query_list`.

@@ -17,7 +17,7 @@ use auth::pgclient::superuser::SuperuserCheck;
 use base::types::NodeId;
 use routing::cache::EntryName;
 use routing::parser::Job;
-use sql::ParsedQuery;
+use sql::{ParsedQuery, SetConfig};
 
 /// Progress of the message at the head of the input.
 #[derive(Default)]
@@ -53,6 +53,8 @@ pub(crate) struct ConnectionWait {
     /// The custom settings that its connection may have, or that it may have any (`settings/custom_names.rs`).
     pub(super) setting_bits: u16,
     pub(super) takes_any_names: bool,
+    /// The message can tell NULL from `''` even for a setting for which the code of the database cannot.
+    pub(super) needs_own_names: bool,
 }
 
 /// Waits that few messages have.
@@ -60,6 +62,8 @@ pub(crate) struct ConnectionWait {
 pub(crate) struct RareWaits {
     pub(super) cluster: Option<ClusterWait>,
     pub(super) catch_up: Option<CatchUp>,
+    /// The calls of `set_config` in the statement of a Parse or Bind, with the values of the Binds before the next Sync.
+    pub(super) bound_calls: Vec<SetConfig>,
     pub(super) parser_jobs: Vec<ParserJob>,
     /// The key under which the worker lacks the answer to the request.
     pub(super) missing_answer: Option<u64>,

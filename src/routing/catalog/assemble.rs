@@ -5,6 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::definition::{Attachment, Attribute, Definition, FunctionRow, Language, RelationRow};
+use super::lenient_settings::SettingReads;
 use super::row_choice::{ANY_OPERATOR, Comparisons, TableKeys};
 use super::schema_cache::{
     Body, Class, FIRST_USER_OID, Function, Image, ImageBuilder, Key, Oid, Relation, RelationKind, Summary,
@@ -54,6 +55,7 @@ struct Assembly<'a> {
     attributes: BTreeMap<Oid, &'a [Attribute]>,
     parents: Graph,
     custom_settings: BTreeSet<&'a str>,
+    setting_reads: SettingReads<'a>,
     types: BTreeMap<Oid, Type>,
     /// Functions that do more than to compute a value.
     active_functions: BTreeSet<Oid>,
@@ -104,6 +106,7 @@ impl Parts {
         assembly.join_families();
         let types_with_code = assembly.put_types();
         let relations_with_type_code = assembly.put_row_types(&types_with_code);
+        assembly.image.put(Key::LenientSettings, &assembly.setting_reads.lenient_names());
         let Assembly { mut image, relations, table_keys, summary, mut custom_settings, .. } = assembly;
         if custom_settings.len() > MAX_CUSTOM_SETTINGS {
             custom_settings.insert(COMPUTED_NAME);
@@ -222,6 +225,7 @@ impl<'a> Assembly<'a> {
 
     fn note_settings(&mut self, body: &'a Body) {
         self.custom_settings.extend(body.code.custom_settings.iter().map(|name| &**name));
+        self.setting_reads.add(&body.code);
     }
 
     fn add_columns(&mut self, oid: Oid, shape: u64, identities: &[Oid]) -> Option<()> {

@@ -1,5 +1,7 @@
 //! What a statement does, including all code that it reaches. Every decision about a statement starts from this result.
 
+use std::collections::BTreeSet;
+
 use regex::Regex;
 
 use super::function_versions::FunctionVersions;
@@ -10,8 +12,8 @@ use super::scope::{NameScope, SearchPath};
 use super::server_inputs::ServerInputs;
 use super::walk::Walk;
 use sql::{
-    Code, Kind, Name, ParsedQuery, SettingGroups, StateChange, StatementEffect, computes_with_parameter,
-    is_placeholder, may_pass_parameter,
+    Code, Kind, Name, ParsedQuery, SettingGroups, SettingReset, StateChange, StatementEffect,
+    computes_with_parameter, is_placeholder, may_pass_parameter,
 };
 use state::config::{self, Config, FunctionState, Relationship};
 use state::shm::{CommitLog, NameMask, Segment, TableId};
@@ -158,8 +160,14 @@ pub struct Effects {
     pub reads_settings: bool,
     /// The custom settings that its code may set, even if only locally. An empty name stands for those that are computed.
     pub defined_settings: Vec<Box<str>>,
-    /// Those of them that the same function also reads, perhaps to find out whether they exist.
+    /// Those of them that the same function also reads in a way that shows whether they exist.
     pub probed_settings: Vec<Box<str>>,
+    /// [`Code::strict_reads`] of all its code.
+    pub strict_reads: BTreeSet<Box<str>>,
+    /// The settings that its code may reset.
+    pub resets: BTreeSet<SettingReset>,
+    /// The beginnings of the names of the custom settings that its dynamic SQL sets, unless `states` pins the session for them.
+    pub computed_prefixes: BTreeSet<Box<str>>,
     /// One of its relations has partitions or children.
     pub has_descendants: bool,
     /// The text reads one row of a single table by a unique key. Whatever its values are, no plan does more than scan that table once.
@@ -213,9 +221,11 @@ impl Effects {
         }
     }
 
-    /// Adds the custom settings that a piece of code reads and defines.
+    /// Adds the custom settings that a piece of code reads, defines and resets.
     pub(super) fn add_custom_settings(&mut self, code: &Code) {
         self.reads_settings |= code.reads_settings;
+        self.strict_reads.extend(code.strict_reads.iter().cloned());
+        self.resets.extend(code.resets.iter().cloned());
         let unnamed = (!code.unnamed_settings.is_empty()).then_some(StateChange::AnySetting);
         for change in code.changes.iter().chain(&code.local_changes).chain(&unnamed) {
             let name: Box<str> = match change {
@@ -223,7 +233,7 @@ impl Effects {
                 StateChange::AnySetting => "".into(),
                 _ => continue,
             };
-            if code.read_settings.contains(&name) && !self.probed_settings.contains(&name) {
+            if code.strict_reads.contains(&name) && !self.probed_settings.contains(&name) {
                 self.probed_settings.push(name.clone());
             }
             if !self.defined_settings.contains(&name) {

@@ -58,8 +58,10 @@ const SETTINGS: &str = "SELECT CASE WHEN source <> 'session' THEN 'default'
     AND NOT name ~ '^(application_name|transaction_(isolation|read_only|deferrable))$'
     OR source <> 'session' AND name = ANY (ARRAY[{names}])";
 
-/// The settings with the names in `{names}` that exist.
-const VALUES: &str = "SELECT 'named', pg_catalog.concat(name, '=', value) FROM pg_catalog.unnest(ARRAY[{names}]) name,
+/// The settings with the names in `{names}` that exist. Only a reset shows the default of a custom one, and it ends with the query.
+const VALUES: &str = "SELECT CASE WHEN name <> ALL (ARRAY[{options}]::pg_catalog.text[]) THEN 'named'
+    WHEN value = pg_catalog.set_config(name, NULL, true) THEN 'default' ELSE 'named' END,
+    pg_catalog.concat(name, '=', value) FROM pg_catalog.unnest(ARRAY[{names}]) name,
     pg_catalog.current_setting(CASE WHEN name = 'jit' THEN 'pgbalancer.jit' ELSE name END, true) value WHERE value IS NOT NULL";
 
 /// Which parts of the state of a connection the query reads.
@@ -75,6 +77,8 @@ pub struct StateQuery {
     pub with_settings: bool,
     /// Further settings, in lower case.
     pub names: Vec<Box<str>>,
+    /// The custom settings among `names` that are compared with their defaults.
+    pub options: Vec<Box<str>>,
     /// Whether the database has event triggers; with the moment of the query.
     pub event_triggers: Option<Moment>,
 }
@@ -91,14 +95,15 @@ impl StateQuery {
         ];
         let parts: Vec<&str> =
             parts.into_iter().filter_map(|(part, is_needed)| is_needed.then_some(part)).collect();
-        let names: Vec<String> = self.names.iter().map(|name| sql::quote_literal(name)).collect();
+        let [names, options] = [&self.names, &self.options]
+            .map(|names| Vec::from_iter(names.iter().map(|name| sql::quote_literal(name))).join(", "));
         let sql = format!(
             "SELECT pg_catalog.concat('found ', pg_catalog.string_agg(pg_catalog.concat(kind, ':',
             pg_catalog.encode(pg_catalog.textsend(name), 'hex')), ' ')) FROM ({}) AS state (kind, name)",
             parts.join(" UNION ")
         );
         let first = if self.drops_empty_tables { DROP_EMPTY_TABLES } else { "" };
-        qualified(&format!("{first}{sql}")).replace("{names}", &names.join(", "))
+        qualified(&format!("{first}{sql}")).replace("{options}", &options).replace("{names}", &names)
     }
 }
 
@@ -107,7 +112,7 @@ impl StateQuery {
 pub enum Finding {
     /// The query has named it.
     Named,
-    /// The query has named it, and it was reset or never set.
+    /// The query has named it, and it was reset or never set. A custom setting may also have been set to its default.
     Default,
     /// The setting differs from its value after the login.
     Changed,

@@ -127,6 +127,7 @@ pub mod freshness;
 pub mod function_versions;
 pub mod info_query;
 pub(crate) mod known_functions;
+pub mod lenient_settings;
 pub mod loader;
 pub mod named_ddl;
 pub(crate) mod node_functions;

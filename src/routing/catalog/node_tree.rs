@@ -6,13 +6,20 @@
 
 use super::schema_cache::{Body, Oid};
 use super::tree_searches;
-use sql::{Access, COMPUTED_NAME, Events, StateChange, is_role_setting};
+use sql::{Access, COMPUTED_NAME, Events, SettingReset, StateChange, UnsetValues, is_role_setting};
 
 /// OID of `set_config`.
 const SET_CONFIG: Oid = 2078;
 
 /// OIDs of `current_setting`.
 const CURRENT_SETTING: [Oid; 2] = [2077, 3294];
+
+/// OIDs of the functions behind `=` and `<>` for texts.
+const TEXT_EQUAL: Oid = 67;
+const TEXT_NOT_EQUAL: Oid = 157;
+
+/// The nodes whose constant arguments matter.
+const CALLS: [&str; 5] = ["FUNCEXPR", "OPEXPR", "DISTINCTEXPR", "NULLIFEXPR", "COALESCEEXPR"];
 
 /// OIDs of the types that accept the input `now` or `today`.
 const TIME_TYPES: [Oid; 5] = [1082, 1083, 1114, 1184, 1266];
@@ -33,6 +40,19 @@ struct Node<'a> {
     value: Option<Vec<u8>>,
     /// The values of the arguments of a function; `None` for those that are no constants.
     arguments: Vec<Option<Vec<u8>>>,
+    /// A custom setting on which one of its arguments depends, and the values of that argument if the setting is not set.
+    read: Option<(Box<str>, UnsetValues)>,
+}
+
+impl Node<'_> {
+    /// Returns an argument that is a constant text, which begins with its length in four bytes.
+    fn text(&self, at: usize) -> Option<&str> {
+        std::str::from_utf8(self.arguments.get(at)?.as_ref()?.get(4..)?).ok()
+    }
+
+    fn is_true(&self, at: usize) -> bool {
+        self.arguments.get(at).and_then(Option::as_ref).is_some_and(|bytes| bytes.iter().any(|it| *it != 0))
+    }
 }
 
 /// Returns what a stored tree does. If it is malformed, it is unknown code.
@@ -49,7 +69,8 @@ pub(super) fn scan(mut text: &str) -> Body {
             ("}", _) => {
                 let node = open.pop().unwrap_or_default();
                 end_node(&node, &mut body);
-                if let Some(call) = open.last_mut().filter(|parent| parent.name == "FUNCEXPR") {
+                follow_read(&node, open.last_mut(), &mut body);
+                if let Some(call) = open.last_mut().filter(|parent| CALLS.contains(&parent.name)) {
                     call.arguments.push(node.value);
                 }
             }
@@ -99,12 +120,14 @@ fn read_number(node: &mut Node<'_>, field: &str, number: u32, body: &mut Body) {
 }
 
 fn end_node(node: &Node<'_>, body: &mut Body) {
-    let argument = |at: usize| node.arguments.get(at)?.as_deref();
-    // A text begins with its length in four bytes.
-    let setting = || Some(std::str::from_utf8(argument(0)?.get(4..)?).ok()?.to_lowercase());
+    let setting = || node.text(0).map(str::to_lowercase);
     match node.object {
         Some((Access::Call, SET_CONFIG)) => {
-            let is_local = argument(2).is_some_and(|bytes| bytes.iter().any(|byte| *byte != 0));
+            let is_local = node.is_true(2);
+            if node.text(1).is_none() {
+                let pattern = setting().as_deref().unwrap_or("*").into();
+                body.code.resets.insert(SettingReset::of_value(pattern, false, is_local));
+            }
             let change = setting().map_or(StateChange::AnySetting, |name| StateChange::Setting(name.into()));
             if is_local { body.code.add_local(&change) } else { body.code.add(change) }
         }
@@ -118,6 +141,41 @@ fn end_node(node: &Node<'_>, body: &mut Body) {
         _ => {}
     }
     body.objects.extend(node.object);
+}
+
+/// Passes the value of a custom setting from a node that has ended to its parent, until it is clear whether the tree treats NULL
+/// and an empty value alike.
+fn follow_read(node: &Node<'_>, parent: Option<&mut Node<'_>>, body: &mut Body) {
+    let (name, values) = match (node.object, node.read.clone()) {
+        (Some((Access::Call, oid)), inner) if CURRENT_SETTING.contains(&oid) => {
+            if let Some((name, _)) = inner {
+                body.code.add_read(name, false);
+            }
+            let name = node.text(0).unwrap_or("*").to_lowercase().into();
+            (name, node.is_true(1).then_some(UnsetValues::OF_SETTING))
+        }
+        (_, Some((name, values))) => (name, apply(node, values)),
+        _ => return,
+    };
+    match (values, parent) {
+        (Some(values), _) if values.are_alike() => body.code.add_read(name, true),
+        (Some(values), Some(parent)) if parent.read.is_none() => parent.read = Some((name, values)),
+        _ => body.code.add_read(name, false),
+    }
+}
+
+/// Evaluates a node whose first argument has these values, if its second one is a constant.
+fn apply(node: &Node<'_>, values: UnsetValues) -> Option<UnsetValues> {
+    let other = node.text(1).filter(|_| node.arguments.len() == 2)?;
+    match (node.name, node.object.map(|(_, function)| function)) {
+        ("COALESCEEXPR", _) => Some(values.coalesce(other)),
+        ("NULLIFEXPR", Some(TEXT_EQUAL)) => Some(values.nullif(other)),
+        ("DISTINCTEXPR", Some(TEXT_EQUAL)) => Some(values.compare_with_null(other, false)),
+        ("OPEXPR", Some(oid @ (TEXT_EQUAL | TEXT_NOT_EQUAL))) => {
+            Some(values.compare(&[other.to_owned()], oid == TEXT_EQUAL))
+        }
+        _ => None,
+    }
 }
 
 /// Removes the next token from the text: a bracket, or a word up to a blank or a bracket.

@@ -242,6 +242,8 @@ pub enum Key<'a> {
     Summary,
     /// Names of the custom settings that code reads or writes, and [`sql::COMPUTED_NAME`] if it may read others.
     CustomSettings,
+    /// Names of the custom settings that code reads, but never so that it could tell NULL from an empty value.
+    LenientSettings,
     /// The built-in functions that relations call. It is missing if relations or types have other code.
     TableCalls,
     /// See [`super::process_tables`]. It is missing if there are none.
@@ -256,7 +258,10 @@ impl<'a> Key<'a> {
 
     /// False for the roles, which belong to the whole cluster, and for what follows from other entries.
     fn is_definition(self) -> bool {
-        !matches!(self, Key::Role(_) | Key::TableKeys(_) | Key::CustomSettings | Key::TableCalls)
+        !matches!(
+            self,
+            Key::Role(_) | Key::TableKeys(_) | Key::CustomSettings | Key::LenientSettings | Key::TableCalls
+        )
     }
 }
 

@@ -747,8 +747,8 @@ impl<'a> Walk<'a> {
     }
 
     /// Pins the session if dynamic SQL may set a custom setting that matters, and that the query after unknown code would miss. That
-    /// query tries the names that the database mentions. They are enough, unless the database also reads computed names, or has no
-    /// name with the known beginning, so that the setting must be meant for the clients.
+    /// query tries the names that the database mentions, and those that the arguments suggest. They are not enough if the database
+    /// also reads computed names, or has no name with the known beginning, so that the setting must be meant for the clients.
     fn note_unnamed_settings(&mut self, code: &Code, source: impl FnOnce() -> String) {
         if code.unnamed_settings.is_empty() {
             return;
@@ -759,6 +759,9 @@ impl<'a> Walk<'a> {
         if known.iter().any(|name| name == COMPUTED_NAME) || code.unnamed_settings.iter().any(|it| is_new(it))
         {
             self.effects.add_state(StateChange::Setting("".into()), source);
+        } else {
+            let prefixes = code.unnamed_settings.iter().filter(|prefix| !prefix.is_empty());
+            self.effects.computed_prefixes.extend(prefixes.cloned());
         }
     }
 

@@ -58,6 +58,7 @@ mod sequence_marks;
 mod sessions;
 mod shared_results;
 mod snapshot_lock;
+mod spoiled_connections;
 mod start_permit;
 mod statement_rules;
 mod statement_stats;
@@ -122,6 +123,7 @@ pub use sequence_marks::{SequenceMark, SequenceMarks};
 pub use sessions::SessionRegion;
 pub use shared_results::{ResultSlot, SharedResults};
 pub use snapshot_lock::{LockMode, SnapshotLock, SnapshotTurns};
+pub use spoiled_connections::{SpoiledConnections, SpoilingSetting};
 pub use start_permit::StartPermit;
 pub use statement_rules::{
     DisabledRule, MAX_RULE_REASON, REPEATED_READS_RULE, RuleCount, RuleRegion, StatementRule,

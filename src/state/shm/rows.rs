@@ -503,6 +503,8 @@ code! {
         OtherInstance = 36,
         /// A change by an operator that no other kind reports, or a planned change of the primary that was given up.
         Command = 37,
+        /// One session after the other needs a new server connection because of a custom setting.
+        SettingLogins = 38,
     }
 }
 
@@ -522,7 +524,7 @@ impl Ring {
 
 impl EventKind {
     /// All kinds, in the order of their numbers.
-    pub const ALL: [EventKind; 38] = [
+    pub const ALL: [EventKind; 39] = [
         EventKind::Start,
         EventKind::NodeStatus,
         EventKind::Primary,
@@ -561,13 +563,14 @@ impl EventKind {
         EventKind::NotListening,
         EventKind::OtherInstance,
         EventKind::Command,
+        EventKind::SettingLogins,
     ];
 
     /// The kinds that have a start and an end, the worst first.
     ///
     /// Only a kind of this table can be opened as an incident, so none lacks a severity. The alert rules, MQTT and `bctl health`
     /// go by that severity, and need no change for a new kind.
-    pub const INCIDENTS: [(EventKind, Severity); 13] = [
+    pub const INCIDENTS: [(EventKind, Severity); 14] = [
         (EventKind::ProcessSilent, Severity::Critical),
         (EventKind::SecondPrimary, Severity::Critical),
         (EventKind::BlockedPool, Severity::Critical),
@@ -577,6 +580,7 @@ impl EventKind {
         (EventKind::RecoveryConflict, Severity::Warning),
         (EventKind::NodeSlow, Severity::Warning),
         (EventKind::SlowStatement, Severity::Warning),
+        (EventKind::SettingLogins, Severity::Warning),
         (EventKind::StateUnsaved, Severity::Warning),
         (EventKind::OnlyInstanceOff, Severity::Warning),
         (EventKind::OtherInstance, Severity::Warning),
@@ -630,6 +634,7 @@ impl EventKind {
             EventKind::Lag => "lag",
             EventKind::NodeSlow => "node_slow",
             EventKind::SlowStatement => "slow_statement",
+            EventKind::SettingLogins => "setting_logins",
             EventKind::Migration => "migration",
             EventKind::RecoveryConflict => "recovery_conflict",
             EventKind::SecondPrimary => "second_primary",

@@ -25,8 +25,8 @@ use super::{
     MqttRegion, NodeRegion, OriginalTimes, PastPositions, PauseRegion, PeerRegion, PlacementRegion,
     PoolBoard, Program, RecentLogins, RecentReads, RecoveryConflicts, RecoveryRegion, RefusedLogins,
     ResultStore, RoutingStats, RuleRegion, ScramKeyCache, SequenceMarks, SessionRegion, SessionRow,
-    SessionStatus, SharedResults, SnapshotTurns, StatementStats, TrafficStats, UpgradeRegion, WatchdogRegion,
-    WorkerRegion, WorkerRow, Written,
+    SessionStatus, SharedResults, SnapshotTurns, SpoiledConnections, StatementStats, TrafficStats,
+    UpgradeRegion, WatchdogRegion, WorkerRegion, WorkerRow, Written,
 };
 use base::sys::clock;
 
@@ -96,6 +96,7 @@ pub struct Regions {
     pub snapshot_turns: SnapshotTurns,
     pub failures: FailureCounts,
     pub refused_logins: RefusedLogins,
+    pub spoiled_connections: SpoiledConnections,
     pub errors: ErrorGroups,
     pub counters: Counters,
     pub routing: RoutingStats,
@@ -171,6 +172,7 @@ impl Regions {
             snapshot_turns: SnapshotTurns::declare(memory, generation),
             failures: FailureCounts::declare(memory),
             refused_logins: RefusedLogins::declare(memory),
+            spoiled_connections: SpoiledConnections::declare(memory),
             errors: ErrorGroups::declare(memory),
             counters,
             routing,

@@ -3,7 +3,8 @@
 use std::collections::BTreeSet;
 
 use super::{clients, on_both, one_connection, start};
-use crate::harness::{Client, ConnectTarget};
+use crate::harness::message::Body;
+use crate::harness::{Client, ConnectTarget, shared};
 
 const SCHEMA: &str =
     "CREATE FUNCTION enter(text) RETURNS text LANGUAGE sql AS $$SELECT set_config('app.tenant', $1, false)$$;
@@ -100,6 +101,104 @@ fn reset_returns_to_the_startup_options() {
             Client::try_connect(target, &[("options", "-c work_mem=much")]).err().unwrap().code,
             "22023"
         );
+    });
+}
+
+const TENANT: &str = "-c app.tenant=own -c search_path=mine,public";
+const SHOW_TENANT: &str = "SELECT current_setting('app.tenant') || ' ' || current_setting('search_path')";
+const RESETS: &str = "CREATE FUNCTION visit() RETURNS text LANGUAGE plpgsql AS $$BEGIN
+        SET app.tenant = 'other'; SET search_path = other; RESET app.tenant; SET search_path TO DEFAULT;
+        RETURN current_setting('app.tenant') || ' ' || current_setting('search_path'); END$$;
+    CREATE FUNCTION reset_all() RETURNS void LANGUAGE plpgsql AS 'BEGIN RESET ALL; END';
+    CREATE FUNCTION leave() RETURNS void LANGUAGE plpgsql AS $$BEGIN SET app.tenant = ''; END$$;
+    CREATE FUNCTION put(k text, v text) RETURNS text LANGUAGE sql AS 'SELECT set_config(k, v, false)'";
+
+#[test]
+fn reset_in_code_returns_to_the_startup_options() {
+    // `$1` is bound to NULL.
+    let resets = [
+        "SELECT visit()",
+        "SELECT reset_all()",
+        "DO $$BEGIN RESET app.tenant; RESET search_path; END$$",
+        "DO $$BEGIN SET LOCAL app.tenant TO DEFAULT; SET LOCAL search_path = DEFAULT; END$$",
+        "SELECT set_config('app.tenant', NULL, false), set_config('search_path', NULL, false)",
+        "SELECT set_config('app.tenant', $1, false), set_config('search_path', $1, true)",
+        "SELECT set_config('app.tenant', $1::text, true), set_config('search_path', $1::text, false)",
+        "SELECT enter($1)",
+        "SELECT put('app.tenant', NULL), put('search_path', NULL)",
+        "SELECT run('RESET app.tenant; RESET search_path')",
+    ];
+    for default in ["", "; ALTER DATABASE :database SET app.tenant = 'none'"] {
+        on_both(&format!("{SCHEMA}; {RESETS}{default}"), one_connection, |target| {
+            for reset in resets {
+                for before in [&[][..], &["BEGIN"], &["BEGIN", "UPDATE t SET n = 1"]] {
+                    let mut client = with_options(target, TENANT);
+                    client.run(before);
+                    let values = Body::default().text("").text("").int16(0);
+                    let values =
+                        if reset.contains("$1") { values.int16(1).int32(-1) } else { values.int16(0) };
+                    client.parse("", reset).message('B', values.int16(0)).execute("", 0);
+                    client.parse("", SHOW_TENANT).bind("", "", &[]).execute("", 0).sync().send();
+                    let shown = client.read_until_ready().succeeded().rows().pop().unwrap().remove(0);
+                    assert_eq!(shown.unwrap(), "own mine,public", "{before:?} {reset}");
+                    client.run(&[&reset.replace("$1", "NULL")]);
+                    for sql in [SHOW_TENANT, "COMMIT", SHOW_TENANT, "BEGIN", SHOW_TENANT, "COMMIT"] {
+                        let shown = client.query(sql).succeeded().rows().concat();
+                        assert!(
+                            shown.iter().flatten().all(|it| it == "own mine,public"),
+                            "{before:?} {reset}: {shown:?}"
+                        );
+                    }
+                    client.terminate();
+                }
+            }
+        });
+    }
+}
+
+#[test]
+fn code_sees_the_startup_options_after_its_own_reset() {
+    on_both(RESETS, one_connection, |target| {
+        let mut other = with_options(target, "-c app.tenant=other");
+        for before in [
+            &[][..],
+            &["BEGIN", "SET LOCAL work_mem = 999"],
+            &["BEGIN", "UPDATE t SET n = 1", "SELECT visit()", "COMMIT"],
+        ] {
+            assert_eq!(setting(&mut other, "app.tenant"), "other");
+            let mut client = with_options(target, TENANT);
+            client.run(before);
+            assert_eq!(client.query_value("SELECT visit()"), "own mine,public", "{before:?}");
+            client.run(&["COMMIT"]);
+        }
+    });
+}
+
+#[test]
+fn empty_value_is_no_reset_and_tenants_keep_sharing() {
+    on_both(&format!("{SCHEMA}; {RESETS}"), one_connection, |target| {
+        let mut processes = BTreeSet::new();
+        for (number, (sql, values)) in [
+            ("SELECT leave()", &[][..]),
+            ("SELECT enter('')", &[]),
+            ("SELECT enter($1)", &[""]),
+            ("SELECT set_config('app.tenant', $1::text, false)", &[""]),
+            ("SET app.tenant = ''", &[]),
+        ]
+        .into_iter()
+        .enumerate()
+        {
+            let mut client = with_options(target, &format!("-c app.tenant=t{number}"));
+            client.run(&["BEGIN", "SELECT enter('other')"]);
+            client.extended(sql, values).succeeded();
+            assert_eq!(setting(&mut client, "app.tenant"), "", "{sql}");
+            client.run(&["COMMIT", "DO $$BEGIN EXECUTE 'SELECT 1'; END$$"]);
+            assert_eq!(setting(&mut client, "app.tenant"), "", "{sql}");
+            processes.insert(client.query_value("SELECT pg_backend_pid() FROM t"));
+            client.terminate();
+        }
+        let is_direct = target.port == shared().primary().port;
+        assert_eq!(processes.len(), if is_direct { 5 } else { 1 });
     });
 }
 

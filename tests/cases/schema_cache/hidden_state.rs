@@ -58,6 +58,27 @@ fn computed_setting_that_only_clients_read_is_kept() {
 }
 
 #[test]
+fn computed_setting_is_kept_beside_others_with_its_prefix() {
+    let application = start(&format!(
+        "{SETTER}; CREATE TABLE wishes AS SELECT 'size' AS name;
+        CREATE FUNCTION unrelated() RETURNS text LANGUAGE sql AS $$SELECT current_setting('app.other')$$"
+    ));
+    let mut client = application.client();
+    for (sql, values, name, cause) in [
+        ("SELECT put('color', 'a')", &[][..], "color", ""),
+        ("SELECT put($1, $2)", &["shape", "a"], "shape", ""),
+        ("SELECT put(name, 'a') FROM wishes", &[], "size", "setting"),
+    ] {
+        client.extended(sql, values).succeeded();
+        assert_eq!(
+            [client.query_value(&format!("SHOW app.{name}")), pin(&mut client)],
+            ["a", cause],
+            "{sql}"
+        );
+    }
+}
+
+#[test]
 fn schema_in_the_style_of_postgrest_pins_nobody() {
     let more = format!(
         "{NOTES}; CREATE TABLE trail (name text, who text); GRANT ALL ON trail TO alice;

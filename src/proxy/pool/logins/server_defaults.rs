@@ -17,7 +17,7 @@
 //! | a standby | keep their values | those to this standby |
 //! | the primary | take the new values, as direct clients do | all, except those to the primary that have no options |
 //!
-//! The key of a session never changes. Instead, the worker keeps a list of the primary's reloads, and applies it to the values in a key.
+//! A reload does not change the key of a session. Instead, the worker keeps a list of the primary's reloads, and applies it to the values in a key.
 
 use std::collections::BTreeMap;
 use std::num::NonZeroUsize;
@@ -353,6 +353,8 @@ impl ServerDefaults {
         // A server of another major version may lack a parameter.
         let differing =
             current.iter().filter(|(name, value)| found.values.get(*name).is_some_and(|it| it.0 != *value));
+        // A startup option may have returned to the key after the login of its session (`session/settings/resets.rs`).
+        let differing = differing.filter(|(name, _)| *name == PARTIAL_PARAMETER || !key.overrides(name));
         let (lacking, options): (Vec<_>, Vec<_>) =
             differing.partition(|(name, value)| found.is_standby && is_only_for_primary(name, value));
         ServerFit {

@@ -39,8 +39,8 @@ use crate::session::prepared::{
     wait_for_close, wait_for_copy, wait_for_name,
 };
 use crate::session::settings::{
-    discard_foreign_plans, is_repeating_settings, may_repeat_settings, note_bound_setting_names,
-    note_plan_use, restore_settings_in_sync_group, show_repeated_settings,
+    discard_foreign_plans, is_repeating_settings, look_at_binds, may_repeat_settings,
+    note_bound_setting_names, note_plan_use, restore_settings_in_sync_group, show_repeated_settings,
 };
 use crate::session::transaction::binds_transaction_time;
 use base::types::NodeId;
@@ -79,6 +79,7 @@ impl Balanced {
         } else {
             ctx.parse(parse.text, self.core.state.settings().encoding_of_next_text(&self.core.requests)?)?
         };
+        look_at_binds(ctx, &query, (parse.name, parse.text), rest);
         self.begin_repetition(ctx, &query, parse.text, rest)?;
         let (node, write) = self.route_in_sync_group(ctx, &query, parse.text)?;
         // If we have answered a Describe of this text from memory, a server must confirm those types before a second Parse replaces
@@ -165,6 +166,9 @@ impl Balanced {
         }
 
         wait_for_close(&self.core, statement)?;
+        if let Some(prepared) = &prepared {
+            look_at_binds(ctx, prepared.query(), (statement, prepared.text()), rest);
+        }
         if let Some(prepared) = &prepared
             && may_repeat_settings(&self.core, prepared.query())
             && matches!(prepared.source(), PrepareSource::Message(_))

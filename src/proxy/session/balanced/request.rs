@@ -25,7 +25,9 @@ use crate::session::decode::Decoded;
 use crate::session::node_choice::ResolvedRoute;
 use crate::session::prepared::note_executes;
 use crate::session::sequences::SequenceStatement;
-use crate::session::settings::{note_defined_settings, note_setting_names};
+use crate::session::settings::{
+    guess_computed_names, note_defined_settings, note_resets, note_setting_names,
+};
 use crate::session::transaction::{
     apply_request, close_blocking_connections, note_statement_in_transaction, note_used_cursors,
 };
@@ -180,7 +182,9 @@ impl Balanced {
         let runs_code = note_code(ctx, &mut self.core, node, executed_query, write);
         if runs_code {
             note_setting_names(&mut self.core.state, text);
+            guess_computed_names(&mut self.core, node, text, &known.effects);
         }
+        note_resets(ctx, &mut self.core, node, (executed_query, text), &known.effects);
         if known.effects.changes_definitions || passes_ddl(executed_query, &known.effects, text) {
             self.core.state.note_unknown_ddl();
         }

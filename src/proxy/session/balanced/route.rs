@@ -23,6 +23,7 @@ use crate::session::prepared::check_statement_name;
 use crate::session::sequences::SequenceStatement;
 use crate::session::settings::{
     attach_for_query, choose_allowed_settings, discard_foreign_plans, leave_other_settings, note_plan_use,
+    read_lenient_names, repair_resets, return_reset_options,
 };
 use crate::session::transaction::{
     keep_transaction_time, needs_time_of_primary, report_earlier_reads, wait_for_exclusive_database,
@@ -72,9 +73,14 @@ impl Balanced {
         self.admit_statement(ctx, query, text, cached.is_some())?;
         // Decide which custom settings the connection may have, before a query for a WAL position takes one.
         let entry = self.core.facts_of(ctx, cached.is_some(), query);
+        if ctx.client.options_to_return() != 0
+            || (cached.is_none() && !self.core.state.gucs().startup_settings().is_empty())
+        {
+            return_reset_options(ctx, &mut self.core, query, &entry.effects)?;
+        }
         let is_whole =
             messages != Messages::PartOfSyncGroup || ctx.client.message().connection.is_whole_request;
-        let allowed_settings = choose_allowed_settings(ctx, &self.core, query, &entry, is_whole);
+        let allowed_settings = choose_allowed_settings(ctx, &self.core, (query, text), &entry, is_whole);
         // If the chosen node turns out to be unreachable, a read avoids it and chooses again. Each iteration excludes one node in
         // this way.
         for _ in 0..ctx.view.nodes.len() + 1 {
@@ -165,8 +171,15 @@ impl Balanced {
         messages: Messages,
         allowed_settings: Option<&DefinedSettings>,
     ) -> Result<Attach, Halt> {
+        if self.core.state.check().used().is_some() {
+            repair_resets(ctx, &mut self.core, route.node)?;
+        }
         if let Some(allowed) = allowed_settings {
             if let Some(incomplete) = self.core.connect_node(ctx, route.node) {
+                // DDL may have changed the lenient settings, so that the connections of newer sessions only seem to be unfit.
+                if self.core.servers.is_attached_to(route.node) {
+                    read_lenient_names(ctx);
+                }
                 return Ok(incomplete);
             }
             leave_other_settings(ctx, &mut self.core, allowed)?;

@@ -24,13 +24,14 @@ mod waiting;
 use std::rc::Rc;
 use std::time::Instant;
 
-use crate::pool::{DefinedSettings, LoginNeed};
+use crate::pool::LoginNeed;
 use crate::session::message_state::MessageState;
 use crate::session::on_demand::OnDemand;
 use activity::Activity;
 use base::net::{ConnId, Peer};
 use base::types::SessionSlot;
 use credentials::Credentials;
+use custom_settings::CustomSettings;
 use endpoint::OwnNodes;
 use identity::ClientIdentity;
 use input::Input;
@@ -60,6 +61,7 @@ pub struct Client {
     is_outdated: bool,
     has_read_only_port: bool,
     has_met_other_settings: bool,
+    knows_lenient_names: bool,
     /// Set as soon as the session is to end.
     ending: Option<Box<Ending>>,
     input: Input,
@@ -70,7 +72,7 @@ pub struct Client {
     config: Option<Box<SessionConfig>>,
     /// Set if the session uses only some nodes.
     nodes: Option<Box<OwnNodes>>,
-    defined_settings: DefinedSettings,
+    custom_settings: OnDemand<CustomSettings>,
     notified_commit: u64,
     memory: MemoryAccount,
     activity: Activity,
@@ -97,13 +99,14 @@ impl Client {
             is_outdated: false,
             has_read_only_port: false,
             has_met_other_settings: false,
+            knows_lenient_names: false,
             ending: None,
             input: Input::new(now),
             last_route_entry: None,
             message: MessageState::default(),
             config: None,
             nodes: None,
-            defined_settings: DefinedSettings::default(),
+            custom_settings: OnDemand::default(),
             notified_commit: 0,
             memory: MemoryAccount::default(),
             activity: Activity::default(),

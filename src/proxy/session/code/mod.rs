@@ -24,7 +24,9 @@ use crate::session::core::Core;
 use crate::session::core::servers::{Attach, Cleanup, reason_not_to_share};
 use crate::session::core::state::{Pin, is_stateless, is_stateless_ddl, is_stateless_migration, left_states};
 use crate::session::halt::WaitFor;
-use crate::session::settings::{note_defined_settings, on_found_settings, pin_for, state_query};
+use crate::session::settings::{
+    guess_computed_names, note_defined_settings, note_resets, on_found_settings, pin_for, state_query,
+};
 use base::types::NodeId;
 use replaced_functions::send_comparison;
 use routing::catalog::Effects;
@@ -185,6 +187,8 @@ fn resolve_earlier_code(ctx: &mut Ctx<'_>, core: &mut Core) -> Result<(), WaitFo
             ctx.outdate_logins();
         }
         note_defined_settings(ctx, core, &query, &entry.effects);
+        note_resets(ctx, core, node, (&query, b""), &entry.effects);
+        guess_computed_names(core, node, b"", &entry.effects);
         note_left_state(ctx, core, node, request, &entry.effects.states, WriteKind::AnyTable);
     }
     Ok(())

@@ -83,7 +83,7 @@ pub(super) use protocol::{
     described_statement, forward_close, forward_describe, forward_long_parse, forward_renamed_bind,
     wait_for_close, wait_for_copy, wait_for_name,
 };
-pub(super) use registry::{ConsolePortal, Portal};
+pub(super) use registry::{ConsolePortal, Portal, bound_calls};
 pub(super) use shared::{
     StatementCopy, check_statement_name, copy_for_execution, find_copy, put_copy, put_with_shared_name,
     send_copy,

@@ -6,6 +6,7 @@
 
 use std::borrow::Cow;
 
+use super::custom_names::local_value_to_track;
 use super::read_back::pin_for;
 use super::tracked::GucTracker;
 use crate::session::client::Ctx;
@@ -88,7 +89,10 @@ fn note_configs(ctx: &Ctx<'_>, core: &mut Core, node: NodeId, statement: &Statem
             (_, Some(change)) => pin_for(ctx, core, node, &change, Pin::after(&change, node, "")),
             (_, None) => {
                 if let Some(tx) = core.state.transaction_mut() {
-                    tx.note_unknown_setting()
+                    tx.note_unknown_setting();
+                    if let Some((name, value)) = local_value_to_track(ctx, core, node, config) {
+                        note_value(core, node, name, value, true);
+                    }
                 }
             }
         }

@@ -22,23 +22,28 @@
 //! | values that only the server knows, for example after a function has run | `read_back.rs` |
 //! | a SET that no server gets for now | `deferred.rs` |
 //! | a SET that a pooled connection already has | `repeated.rs` |
-//! | RESET to the client's startup options | `follow_ups.rs` |
+//! | RESET to the client's startup options | `follow_ups.rs`; in code, `resets.rs` |
+//! | a setting whose name dynamic SQL computes | `computed_names.rs` |
 //! | NULL for a custom setting that only other sessions have had | `custom_names.rs` |
 //! | cached plans that have another session's settings built in | `foreign_plans.rs`, `tracked/plan_settings.rs` |
 
 pub(super) mod tracked;
 
 mod changes;
+mod computed_names;
 mod custom_names;
 mod deferred;
 mod follow_ups;
 mod foreign_plans;
 mod read_back;
 mod repeated;
+mod resets;
 
 pub(super) use changes::{note_setting_changes, track_reported_settings};
+pub(super) use computed_names::guess_computed_names;
 pub(super) use custom_names::{
-    choose_allowed_settings, define_setting, leave_other_settings, note_defined_settings,
+    choose_allowed_settings, define_setting, leave_other_settings, look_at_binds, note_defined_settings,
+    read_lenient_names,
 };
 pub(super) use deferred::{answerable_setting, may_change_reported_value, track_deferred_setting};
 pub(super) use follow_ups::{
@@ -53,3 +58,4 @@ pub(super) use repeated::{
     attach_for_query, is_repeating_settings, may_repeat_settings, on_shown_setting, report_shown_settings,
     show_repeated_settings,
 };
+pub(super) use resets::{note_resets, repair_resets, return_reset_options};

@@ -12,12 +12,15 @@
 use std::collections::BTreeSet;
 
 use super::changes::note_value;
+use super::computed_names::{confirm_guesses, note_bound_words};
 use super::custom_names::{define_setting, is_undefined_at_login};
+use super::resets::{lacking_options, note_empty_parameter};
 use crate::session::client::Ctx;
 use crate::session::core::Core;
 use crate::session::core::servers::AttachedServer;
 use crate::session::core::state::{Pin, ServerState};
 use base::types::NodeId;
+use base::wire::backend;
 use routing::catalog::found_state::{Finding, FoundState, StateQuery};
 use routing::catalog::freshness::Moment;
 use routing::statement::route_cache::custom_settings;
@@ -75,7 +78,8 @@ pub(crate) fn state_query(ctx: &Ctx<'_>, core: &Core, link: &AttachedServer) -> 
         names.extend(state.gucs().names(link.was_primary()).map(Box::from));
         let guessed = custom_settings(&ctx.shared.segment, ctx.client.key().dbname())
             .into_iter()
-            .chain(in_texts.iter().cloned());
+            .chain(in_texts.iter().cloned())
+            .chain(state.check().settings().guesses.iter().flat_map(|(_, names)| names).cloned());
         names.extend(guessed.filter(|name| is_placeholder(name)));
     }
     if is_unknown || cleanup.must_read() {
@@ -86,6 +90,11 @@ pub(crate) fn state_query(ctx: &Ctx<'_>, core: &Core, link: &AttachedServer) -> 
         with_only_locks: false,
         drops_empty_tables: false,
         with_settings,
+        options: lacking_options(ctx.client.key(), state)
+            .map(|(_, (name, _))| name.as_str())
+            .filter(|name| is_placeholder(name) && names.contains(*name))
+            .map(Box::from)
+            .collect(),
         names: names.into_iter().filter(|name| can_read(name)).collect(),
         // Event triggers are read on the primary, because a standby may lack a new one. They are left out after a
         // failure, whose cause may be that the role cannot read them.
@@ -101,6 +110,7 @@ pub(crate) fn on_found_settings(ctx: &mut Ctx<'_>, core: &mut Core, node: NodeId
     if !expected.is_empty() {
         core.state.pinned_mut().end_unread_settings(node);
     }
+    confirm_guesses(&mut core.state, node, found);
     // The roles come first, because the other settings may need their privileges.
     let roles = ROLES.into_iter().filter_map(|name| found.settings.get_key_value(name));
     for (name, (finding, bytes)) in
@@ -110,16 +120,11 @@ pub(crate) fn on_found_settings(ctx: &mut Ctx<'_>, core: &mut Core, node: NodeId
         if is_undefined_at_login(ctx.client.key(), name) {
             define_setting(ctx, core, name);
         }
-        let gucs = core.state.gucs();
         let is_expected = expected.iter().any(|it| **it == **name);
-        if *finding == Finding::Default
-            && let Some((_, value)) = gucs.startup_settings().iter().find(|(key, _)| *key == *name).cloned()
-        {
-            // The code has reset a startup option to the server's default. On a direct connection it would have the
-            // client's value again, so the connection gets that value before its next statement.
-            core.state.gucs_mut().note_config(name, &value, false);
+        if on_found_option(ctx, core, name, (*finding, bytes), is_expected) {
             continue;
         }
+        let gucs = core.state.gucs();
         let value = gucs.encoding().of_text(bytes).decode(bytes);
         let is_new = match (name.as_str(), value.as_deref(), gucs.value(name)) {
             (READ_ONLY_SETTING, ..) if ctx.client.is_read_only() => false,
@@ -151,6 +156,37 @@ pub(crate) fn on_found_settings(ctx: &mut Ctx<'_>, core: &mut Core, node: NodeId
     }
 }
 
+/// Handles the value that was found for a setting, if it is a startup option that the connection lacks. Returns true if code has
+/// reset it to the server's default. On a direct connection it would have the client's value again, so the connection gets that
+/// value before its next statement (`resets.rs`).
+fn on_found_option(
+    ctx: &mut Ctx<'_>,
+    core: &mut Core,
+    name: &str,
+    (finding, bytes): (Finding, &[u8]),
+    is_expected: bool,
+) -> bool {
+    let state = &mut core.state;
+    let option = lacking_options(ctx.client.key(), state).find(|(_, (it, _))| it == name);
+    let Some(value) = option.map(|(_, (_, value))| value.clone()) else { return false };
+    // A custom setting also has its default if code, or the client earlier, has assigned that value.
+    let is_reset = finding == Finding::Default
+        && (!is_placeholder(name)
+            || state.check().settings().resets.iter().any(|it| it.name == name && it.is_lasting)
+            || (!is_expected && state.gucs().value(name).map(str::as_bytes) != Some(bytes)));
+    if is_reset {
+        state.gucs_mut().note_config(name, &value, false);
+    }
+    // The server has told the client of the reset, but does not tell it of pgbalancer's statements.
+    let value = if is_reset { value.as_bytes() } else { bytes };
+    if state.settings().reported_value(name).is_some()
+        && state.settings_mut().set_parameter(name.as_bytes(), value)
+    {
+        ctx.send_to_client(|out| backend::put_parameter_status(out, name.as_bytes(), value));
+    }
+    is_reset
+}
+
 /// Collects the names of custom settings in a text, or in the next part of a long one, if the server's state will be read
 /// after the transaction. `state_query` can only read the custom settings whose names it knows.
 pub(crate) fn note_setting_names(state: &mut ServerState, text: &[u8]) {
@@ -159,19 +195,19 @@ pub(crate) fn note_setting_names(state: &mut ServerState, text: &[u8]) {
     }
 }
 
-/// Collects the names of custom settings in the body of a Bind message. A function with dynamic SQL may take such a
-/// name as a parameter.
+/// Collects what the body of a Bind message tells about custom settings. A function with dynamic SQL may take a name, or a part
+/// of one, as a parameter.
 pub(crate) fn note_bound_setting_names(
     ctx: &Ctx<'_>,
     state: &mut ServerState,
     query: &ParsedQuery,
     bind: &[u8],
 ) {
+    let Some(entry) = ctx.client.route_entry_of(query) else { return };
+    note_empty_parameter(state, query, &entry.effects, bind);
+    note_bound_words(state, &entry.effects, bind);
     if ctx.config.shares_connections()
-        && ctx
-            .client
-            .route_entry_of(query)
-            .is_some_and(|entry| entry.effects.states.iter().any(|it| it.change == StateChange::Unknown))
+        && entry.effects.states.iter().any(|it| it.change == StateChange::Unknown)
         && sql::named_settings(bind).next().is_some()
     {
         state.check_mut().note_setting_names(bind);

@@ -346,6 +346,12 @@ impl Core {
         Ok(())
     }
 
+    /// True during the first requests of a session. Work that only matters for new sessions is left out afterwards.
+    #[inline]
+    pub(crate) fn is_new_session(&self) -> bool {
+        self.requests.request_number() < 16
+    }
+
     /// Checks out a connection from the session's shared pool, or else from the whole pool of the worker.
     pub(crate) fn checkout_server(&mut self, ctx: &mut Ctx<'_>, node: NodeId) -> Checkout {
         // Queueing keeps many new clients from opening a connection each. But a session with a connection or a
@@ -356,6 +362,17 @@ impl Core {
         }
         if self.servers.shared_pooling.is_waiting {
             return Checkout::Full;
+        }
+
+        // Whether custom settings cause a login shows only now: the login may close the connection that has them.
+        if self.is_new_session()
+            && ctx.pool.has_only_unfit_connections(
+                node,
+                ctx.client.key(),
+                ctx.client.checkout_request(Duration::ZERO),
+            )
+        {
+            ctx.client.note_passed_connection();
         }
 
         let request = CheckoutRequest {

@@ -48,7 +48,9 @@ pub(crate) fn end_internal_query(
     slot: PoolSlot,
     purpose: InternalQuery,
 ) -> Result<Option<Rc<[u8]>>, String> {
-    use InternalQuery::{ApplicationName, Discard, EndTransaction, Savepoint, Settings, ShowSettings};
+    use InternalQuery::{
+        ApplicationName, Discard, EndTransaction, Repair, Savepoint, Settings, ShowSettings,
+    };
     match purpose {
         // `on_catalog_result` knows which query has failed.
         InternalQuery::CatalogQuery => {}
@@ -66,9 +68,10 @@ pub(crate) fn end_internal_query(
             backend.keep_leftover(leftover);
             Ok(Some(body))
         }
-        (Discard(_) | Settings | ShowSettings | EndTransaction | Savepoint | ApplicationName, Some(body)) => {
-            Err(backend::error(&body).unwrap_or_default().to_string())
-        }
+        (
+            Discard(_) | Repair | Settings | ShowSettings | EndTransaction | Savepoint | ApplicationName,
+            Some(body),
+        ) => Err(backend::error(&body).unwrap_or_default().to_string()),
         (ApplicationName, None) => {
             // The server may have shortened it.
             backend.application_name = Some(ctx.client.shared_application_name().unwrap_or_default());

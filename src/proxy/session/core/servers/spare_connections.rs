@@ -3,9 +3,12 @@
 //! A statement may need several nodes in turn, for catalog queries and WAL positions. Sessions that kept these connections
 //! while they wait for the next one would wait for each other.
 
+use std::rc::Rc;
+
 use super::Servers;
 use super::link::AttachedServer;
 use super::transaction_pooling::may_share;
+use crate::pool::Key;
 use crate::pool::{OutstandingRequest, Reply, ServerConn};
 use crate::session::client::Ctx;
 use crate::session::core::Core;
@@ -84,6 +87,39 @@ impl Core {
             let may_reset = ctx.pool.settings().can_recycle() || !ctx.config.shares_connections();
             ctx.pool.release(ctx.wire, slot, may_reset, ctx.shared.now);
         }
+    }
+
+    /// True if the session could continue on other connections without its client noticing. All requests must be answered.
+    pub(crate) fn may_change_key(&self) -> bool {
+        let is_in_transaction = self.state.transaction().is_some();
+        let must_stay = |link: &AttachedServer| {
+            link.is_pinned(&self.state)
+                || link.is_held
+                || self.state.has_uncompared_calls(link.node)
+                || (is_in_transaction && link.has_run_strict)
+        };
+        !(self.servers.links.iter().any(must_stay)
+            || self.requests.is_replaying()
+            || self.state.failed_on().is_some()
+            || self.state.has_shared_channels()
+            || self.state.prepared().has_uncopyable_statement())
+    }
+
+    /// Returns all connections, and lets the session use those with another key from now on. Requires `may_change_key`.
+    #[cold]
+    pub(crate) fn change_key(&mut self, ctx: &mut Ctx<'_>, key: Key) {
+        if self.state.transaction().is_none() && may_share(ctx, self) {
+            self.release_shared(ctx);
+        }
+        while let Some(link) = self.servers.links.pop() {
+            if let Some(tx) = self.state.transaction_mut() {
+                tx.forget_begin(link.node);
+            }
+            ctx.pool.release(ctx.wire, link.pool_slot, ctx.pool.settings().can_recycle(), ctx.shared.now);
+        }
+        ctx.client.set_key(ctx.pool.known.keys.share(Rc::new(key)));
+        self.servers.shared_pooling.shared_pool = None;
+        self.join_shared_pool(ctx);
     }
 
     /// Returns connections to the shared pool. Those with other settings are reset: between the requests of a member,

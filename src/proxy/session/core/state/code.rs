@@ -32,9 +32,35 @@ pub(crate) struct StateCheck {
     setting_names: BTreeSet<Box<str>>,
     /// The end of the last text, since a long one comes in parts.
     last_bytes: Vec<u8>,
+    settings: UncertainSettings,
     calls: Vec<Calls>,
     /// The query that compares the called functions must wait for the answer to the transaction's last request.
     is_comparison_postponed: bool,
+}
+
+/// What the code of a transaction may have done to settings without showing it.
+#[derive(Debug, Default)]
+pub(crate) struct UncertainSettings {
+    pub(in crate::session) resets: Vec<PossibleReset>,
+    /// The last Bind had an empty value, which its statement may assign to a startup option.
+    pub(in crate::session) has_empty_parameter: bool,
+    /// For each statement that computes the name of a setting, its node and the likely names (`settings/computed_names.rs`).
+    pub(in crate::session) guesses: BTreeSet<(NodeId, Vec<Box<str>>)>,
+    /// The words in the last Bind of such a statement.
+    pub(in crate::session) bound_words: BTreeSet<String>,
+}
+
+/// A startup option of the client that code may have reset to the server's default (`settings/resets.rs`).
+#[derive(Debug)]
+pub(crate) struct PossibleReset {
+    pub(in crate::session) name: String,
+    pub(in crate::session) node: NodeId,
+    /// The reset may outlast the transaction.
+    pub(in crate::session) is_lasting: bool,
+    /// The last reset ends with the transaction.
+    pub(in crate::session) is_last_local: bool,
+    /// The option has its value again, at least until the end of the transaction.
+    pub(in crate::session) is_repaired: bool,
 }
 
 /// The functions that have run on one node and are still to be compared with the schema cache, and the texts that have called them.
@@ -87,6 +113,14 @@ impl StateCheck {
     /// Returns these names; `None` if there were too many.
     pub(crate) fn setting_names(&self) -> Option<&BTreeSet<Box<str>>> {
         (self.setting_names.len() < MAX_NAMES).then_some(&self.setting_names)
+    }
+
+    pub(crate) fn settings(&self) -> &UncertainSettings {
+        &self.settings
+    }
+
+    pub(crate) fn settings_mut(&mut self) -> &mut UncertainSettings {
+        &mut self.settings
     }
 
     /// Records that a text calls these functions on a node.
@@ -164,6 +198,8 @@ impl ServerState {
         if let Some(check) = self.check.used_mut() {
             check.unresolved.0.retain(|(.., (it, _))| *it != node);
             check.take_calls(node);
+            check.settings.resets.retain(|it| it.node != node);
+            check.settings.guesses.retain(|(it, _)| *it != node);
         }
         if let Some(pinned) = self.pinned.used_mut() {
             pinned.set_found(node, &[], "");

@@ -41,7 +41,7 @@ use state::view::ClusterView;
 use temp_tables::TempTables;
 use writes::WriteTracker;
 
-pub(crate) use code::{UnresolvedCode, describe_left_state, is_stateless, left_states};
+pub(crate) use code::{PossibleReset, UnresolvedCode, describe_left_state, is_stateless, left_states};
 pub(crate) use pinned::{Pin, PinnedState};
 pub(crate) use route_lookup::{RequestOutcome, is_stateless_ddl, is_stateless_migration};
 pub(crate) use transaction::{Aborted, Transaction, starts_with_transaction_end};

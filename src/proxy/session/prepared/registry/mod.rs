@@ -29,7 +29,7 @@ use database_rights::DatabaseRights;
 use sql::ParsedQuery;
 
 pub(crate) use executed::Executed;
-pub(crate) use portal::{ConsolePortal, Portal};
+pub(crate) use portal::{ConsolePortal, Portal, bound_calls};
 
 /// The statements and portals that the client can refer to by name.
 #[derive(Default)]

@@ -13,7 +13,7 @@ use admin::console::{ConsoleCommand, EncodedRows};
 use base::types::NodeId;
 use base::wire::{backend, frontend};
 use routing::route::WriteKind;
-use sql::ParsedQuery;
+use sql::{ParsedQuery, SetConfig};
 
 /// A bound portal.
 #[derive(Clone, Default)]
@@ -74,9 +74,8 @@ impl Portal {
     /// Takes from the body of the Bind message what the session needs later: the arguments of `set_config`, and the
     /// result format of a call that signals a process.
     pub(crate) fn with_values(self, bind: &[u8]) -> Portal {
-        let bound = self.prepared.as_ref().and_then(|it| {
-            it.query().with_bound_settings(|number| Some(frontend::bound_value(bind, number).ok()??.0))
-        });
+        let bound =
+            self.prepared.as_ref().and_then(|it| Some(it.query().with_calls(bound_calls(it.query(), bind)?)));
         let signals_in_binary =
             self.signaled_pid.is_some() && frontend::bind(bind).is_ok_and(|it| it.formats == [1]);
         Portal { bound: bound.map(Rc::new), signals_in_binary, ..self }
@@ -163,4 +162,9 @@ impl ConsolePortal {
             backend::put_portal_suspended(out);
         }
     }
+}
+
+/// Returns the calls of `set_config` in a statement with the values in the body of a Bind message, if they need any.
+pub(crate) fn bound_calls(query: &ParsedQuery, bind: &[u8]) -> Option<Vec<SetConfig>> {
+    query.bound_calls(|number| frontend::bound_value(bind, number).map(|value| value.map(|(bytes, _)| bytes)))
 }
