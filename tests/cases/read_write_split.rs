@@ -1,6 +1,7 @@
 //! Read/write split: reads go to standbys and writes to the primary, as the servers' logs show.
 
 use super::fixture::{BOTH, Fixture, PRIMARY, STANDBY, pinned_reads_on_node_1, reads_on_node_1};
+use super::transaction_snapshots::first_read;
 use crate::harness::balancer::Conf;
 use crate::harness::rest::post;
 use crate::harness::{Balancer, Client, Cluster, POOL_ACTIVITY, server_version, shared, wait};
@@ -316,13 +317,16 @@ fn snapshot_lists_open_transactions_however_it_is_read() {
 
         // The snapshot of this transaction is on the standby, and a newer one of the primary would not match its rows.
         let mut client = fixture.client();
-        let begin = ["BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY", "TABLE t"];
+        let begin = ["BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY", &first_read(&sql)];
         client.run(&begin);
         assert_eq!(client.query(&sql).error().map(|error| error.code).as_deref(), Some("40001"), "{sql}");
         client.run(&["ROLLBACK"]);
         client.run(&begin);
         assert!(lists_it(client.query_value(&sql)), "the retry: {sql}");
     }
+    let mut client = fixture.client();
+    client.run(&["BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY", &first_read("cursor")]);
+    assert_eq!(client.query("DECLARE c CURSOR FOR SELECT pg_current_snapshot()").error_code(), "40001");
 }
 
 #[test]

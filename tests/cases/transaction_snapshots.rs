@@ -106,7 +106,7 @@ fn snapshot_of_a_read_only_transaction_stays_on_its_standby() {
 }
 
 /// Returns a read that differs for each case, because transactions that need the primary are recognized by their first read.
-fn first_read(case: impl Hash) -> String {
+pub(super) fn first_read(case: impl Hash) -> String {
     let name = BuildHasherDefault::<DefaultHasher>::default().hash_one(case);
     format!("SELECT FROM t AS t{name} WHERE t{name}.n = 0")
 }
@@ -140,6 +140,7 @@ fn read_only_transaction_never_reads_a_second_snapshot() {
             [COUNT, "SELECT count(*), pg_backend_pid() FROM t"],
             [COUNT, "SELECT count_rows(), pg_backend_pid()"],
             ["SAVEPOINT a; ROLLBACK TO a", COUNT],
+            [COUNT, "DECLARE c CURSOR WITH HOLD FOR SELECT count(*) FROM t; FETCH c"],
             [COUNT, "SET LOCAL work_mem = '5MB'; SELECT count(*) FROM t"],
             ["SELECT set_config('app.a', random()::text, true)", COUNT],
         ] {

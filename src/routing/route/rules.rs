@@ -107,12 +107,12 @@ fn route_statement(statement: &Statement, input: &RoutingInput<'_>) -> Decision 
 fn route_non_read(kind: &Kind, input: &RoutingInput<'_>, write: WriteKind) -> Decision {
     match kind {
         // Cursors and EXPLAIN usually run on the primary. Here they must see the snapshot of the transaction.
-        Kind::Declare { hold: false, .. }
-        | Kind::Fetch(_)
-        | Kind::CloseCursor(Some(_))
-        | Kind::Explain { .. }
-            if input.follows_snapshot() =>
+        Kind::Declare { hold: false, inner, .. }
+            if input.follows_snapshot() && !input.needs_primary(inner) =>
         {
+            route_to(Target::LoadBalanceNode, Reason::SnapshotNode, WriteKind::No)
+        }
+        Kind::Fetch(_) | Kind::CloseCursor(Some(_)) | Kind::Explain { .. } if input.follows_snapshot() => {
             route_to(Target::LoadBalanceNode, Reason::SnapshotNode, WriteKind::No)
         }
         Kind::Begin(_) | Kind::Commit { .. } | Kind::Rollback { .. } => {

@@ -177,6 +177,9 @@ pub(crate) fn would_leave_snapshot(
 /// True if a statement of a READ ONLY transaction may read tables other than catalogs. Writes do not count: the write node
 /// rejects them with PostgreSQL's own error. Nor do functions that change settings, which must run there.
 fn may_read_tables(statement: &Statement, effects: &Effects) -> bool {
+    if let Kind::Declare { inner, .. } = &statement.kind {
+        return may_read_tables(inner, effects);
+    }
     let is_table = |name: &Name| !name.name.starts_with("pg_");
     let changes_setting =
         |state: &LeftState| matches!(state.change, StateChange::Setting(_) | StateChange::AnySetting);
