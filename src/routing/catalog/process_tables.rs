@@ -346,7 +346,7 @@ impl<'a> Catalog<'a> {
         };
         self.code_of(relation).filter(|it| it.events.intersects(Events::INSERT)).any(|code| match code.kind {
             Attachment::Expression => ids.are_called_by(code.body),
-            Attachment::Policy => false,
+            Attachment::Policy | Attachment::ForeignKey => false,
             Attachment::Trigger | Attachment::InsteadTrigger => {
                 let functions = code.body.objects.iter().filter_map(|(_, oid)| self.functions.get(oid));
                 functions.flat_map(|function| &function.body.call_uses).any(is_assignment)
