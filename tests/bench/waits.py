@@ -135,6 +135,35 @@ def statement_instructions(options, targets):
     return results
 
 
+def count_sharing(target, database, requests):
+    """Returns the server logins of these requests, and the most sessions that were pinned after one of them."""
+    before, pinned = target.logins(database), 0
+    for steps in requests:
+        target.play(steps)
+        pinned = max(pinned, sum(bool(row["pinned_by"]) for row in target.report("sessions")["sessions"]))
+    # A server process reports its login with a delay.
+    time.sleep(1)
+    return target.logins(database) - before, pinned
+
+
+def sharing(options, targets):
+    """Counts the server logins and the pinned sessions, for the migrations and for the requests of the warm-up."""
+    results = {}
+    with with_servers(options, targets, "direct", "earlier", "pgbalancer") as targets:
+        direct = targets.pop("direct")
+        print_head("server logins; pinned sessions", "application", *(f"{part}, {name}" for name in targets for part in ("migrations", "requests")))
+        for kind in selected(options, [*SITES, Pdo]):
+            migrations, data, *requests = recording(kind, direct)
+            cells = results[kind.title] = []
+            for target in targets.values():
+                with target.started(kind.title):
+                    cells.append(count_sharing(target, kind.title, (migrations[at:at + 50] for at in range(0, len(migrations), 50))))
+                with target.filled(kind.title, migrations, data):
+                    cells.append(count_sharing(target, kind.title, requests[:WARM_UP]))
+            print_row(kind.title, *(f"{logins}; {pinned}" for logins, pinned in cells))
+    return results
+
+
 def long_lists(options, targets):
     """Each INSERT has another number of rows."""
     results, startup = {}, f"\0\3\0\0user\0{USER}\0database\0lists\0\0".encode()
@@ -159,4 +188,4 @@ def bulk_insert(count):
     return Step(0, message(b"Q", b"INSERT INTO items VALUES " + rows + b"\0"), (b"INSERT 0 %d\0" % count,))
 
 
-PARTS = {"waits": waits, "quiet-login": quiet_logins, "lists": long_lists, "site-instructions": statement_instructions}
+PARTS = {"waits": waits, "quiet-login": quiet_logins, "lists": long_lists, "site-instructions": statement_instructions, "site-sharing": sharing}
