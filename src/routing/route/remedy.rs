@@ -39,6 +39,7 @@ pub const REMEDIES: &[(&str, &str)] = &[
     ),
     ("temp_table", "Use a CTE or a subquery instead of the temporary table."),
     ("unlogged_table", "Standbys have no unlogged tables. ALTER TABLE … SET LOGGED changes that."),
+    ("foreign_data", "If a standby may answer it, add a statement rule that chooses its nodes."),
     ("first_letter", "Write the comment at the end, or set allow_sql_comments = on."),
     ("multi_statement", "Send each statement separately."),
     ("not_parsed", "Check the syntax. Unknown syntax runs on the primary."),
