@@ -379,14 +379,16 @@ fn reads_that_must_use_a_standby_get_the_conflict() {
 /// The read pins a page that the replay needs, and then asks for a lock that the replay holds.
 #[test]
 fn read_is_repeated_after_a_deadlock_with_recovery() {
-    // With a function list, routing does not examine the function.
+    // A function that visibly reads pg_stat_activity runs on the primary. With a function list, dynamic SQL does not.
     let mut site = Site::with(|cluster| Conf::drop_in(cluster).set("write_function_list", "nextval"));
     let function = "CREATE FUNCTION pin() RETURNS int STABLE LANGUAGE plpgsql AS $$
-        DECLARE rows CURSOR FOR SELECT n FROM t; first int;
+        DECLARE rows CURSOR FOR SELECT n FROM t; first int; is_blocking bool := false;
         BEGIN
             OPEN rows; FETCH rows INTO first;
-            WHILE pg_is_in_recovery() AND NOT EXISTS (SELECT FROM pg_stat_activity WHERE wait_event = 'BufferPin') LOOP
-                PERFORM pg_sleep(0.05), pg_stat_clear_snapshot();
+            WHILE pg_is_in_recovery() AND NOT is_blocking LOOP
+                EXECUTE format('SELECT pg_sleep(0.05), pg_%s_clear_snapshot()', 'stat');
+                EXECUTE format('SELECT EXISTS (SELECT FROM pg_%s_activity WHERE wait_event = $1)', 'stat')
+                    INTO is_blocking USING 'BufferPin';
             END LOOP;
             IF pg_is_in_recovery() THEN PERFORM FROM gate; END IF;
             RETURN 100;

@@ -29,6 +29,8 @@ use state::config::{Config, WorkFile};
 
 const MAX_BYTES: u64 = 1 << 20;
 
+type NodeWarning = (NodeId, Line);
+
 /// The directory with the copies.
 #[derive(Debug, Clone)]
 pub struct LastingRecords {
@@ -84,7 +86,7 @@ impl LastingRecords {
         &self,
         nodes: &[CheckedNode],
         config: &Config,
-    ) -> Result<(Option<Record>, Vec<(NodeId, Line)>), String> {
+    ) -> Result<(Option<Record>, Vec<NodeWarning>), String> {
         let (mut found, mut warnings, mut failure) = (Vec::new(), Vec::new(), None);
         for node in nodes.iter().filter(|node| node.claims_primary()) {
             let system_id = node.answer().and_then(|answer| answer.system_id);
