@@ -274,7 +274,6 @@ fn function_lists_decide_the_node() {
     ]);
 }
 
-/// Managed servers cannot report their delay, and `sr_check_period = 0` is the documented setting for them.
 /// Checks that each function of this server that is not volatile either runs on the primary, or has been reviewed.
 pub(crate) fn assert_functions_are_classified(client: &mut Client) {
     let lines = include_str!("../data/balanced-functions.txt").lines().filter(|line| !line.starts_with('#'));
@@ -350,6 +349,7 @@ fn function_that_asks_for_server_state_runs_on_the_primary() {
     }
 }
 
+/// Managed servers cannot report their delay, and `sr_check_period = 0` is the documented setting for them.
 #[test]
 fn standby_serves_reads_if_delays_are_not_checked() {
     let fixture = Fixture::new("unchecked_delay", |conf| {

@@ -42,6 +42,8 @@ fn state_set_beside_newer_syntax_is_kept() {
         let mut client = Client::connect(&balancer.target("app"));
         client.query(&format!("SET app.tenant = '1'; SET ROLE tenant; {NEW}")).succeeded();
         let read = "SELECT current_user || tenant || inet_server_port() FROM owned";
+        // The standby gets such reads once the check has compared the setting of the policy.
+        wait::until_equal(format!("tenant1{}", cluster.nodes[1].port), || client.query_value(read));
         let expected = format!("tenant2{}", cluster.nodes[1].port);
         client.query(&format!("{NEW}; SET app.tenant = '2'")).succeeded();
         assert_eq!(client.query_value(read), expected, "{mode}");

@@ -63,7 +63,8 @@ fn assert_served(versions: &[u32]) {
             assert_eq!(cluster.node_of_port(&port), node, "{version}: {sql}");
         }
 
-        assert_functions_are_classified(&mut client);
+        // The first session has written, so its reads stay on the primary for a moment.
+        assert_functions_are_classified(&mut Client::connect(&balancer.target("postgres")));
 
         let mut psql = tools::psql(&balancer.target("postgres").with_user("scram_user"));
         let ran = tools::run(psql.args(["-c", "SELECT session_user"]).env("PGPASSWORD", "scram_user_secret"));
