@@ -99,7 +99,8 @@ fn library_name(file: &str) -> &str {
 }
 
 pub(super) fn is_in(list: &str, name: &str) -> bool {
-    list.split(' ').any(|item| item == name)
+    // A search of the whole text is much faster than splitting it, and rules out most names.
+    list.contains(name) && list.split(' ').any(|item| item == name)
 }
 
 /// Returns the change by a function of PostgreSQL or of a known extension; `None` if it leaves nothing.
