@@ -126,7 +126,8 @@ impl NamedPrimary {
         let target = self.balancer.target("postgres");
         let mut client = Client::connect(&target);
         client.run(&[WRITE]);
-        self.cluster.nodes[0].hand_over_to(&self.cluster.nodes[1]);
+        demote(&self.cluster.nodes[0]);
+        self.cluster.nodes[1].promote();
         self.balancer.wait_log("is no longer the primary");
         wait::until_true("the role", || Client::connect(&target).parameters["in_hot_standby"] == "on");
         assert_eq!(client.query_value("SELECT count(*) FROM t"), "1");

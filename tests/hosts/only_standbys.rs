@@ -161,6 +161,7 @@ fn demoted_server_serves_reads_and_writes_wait_for_its_promotion() {
     assert_eq!(writer.query_value(COUNT), "2");
     // psycopg sends each read in a transaction.
     in_transaction.run(&["BEGIN", COUNT, "COMMIT"]);
+    assert_eq!(writer.query(WRITE).error_code(), "25006");
     let mut reader = connect(&balancer);
     assert_eq!(reader.query_value("SELECT pg_is_in_recovery()"), "t");
     assert_eq!(reader.query_value("SHOW transaction_read_only"), "on");

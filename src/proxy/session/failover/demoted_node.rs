@@ -2,10 +2,10 @@
 //!
 //! Reads run there at once (`cluster/probe/only_standbys.rs`). But the change may be half of a failover behind one address, which
 //! will soon lead to the new primary. So for `failover_wait_timeout`, a write waits for that. Afterwards the standby rejects it.
+//! Nothing waits once the former primary itself streams from its successor, because the change is complete then.
 //!
 //! A transaction that has begun on the standby cannot follow to a primary, and its first read does not tell whether it will write.
-//! It waits if its session has written before, but only until the former primary streams from its successor: the change is complete
-//! then. Other sessions may have come to read, and must not stall.
+//! It waits if its session has written before. Other sessions may have come to read, and must not stall.
 
 use crate::session::client::Ctx;
 use crate::session::core::Core;
@@ -21,6 +21,7 @@ pub(super) fn is_demotion_recent(ctx: &Ctx<'_>) -> bool {
         && !ctx.client.is_read_only()
         && ctx.shared.segment.nodes.primary_lost_at()
             > ctx.shared.micros_before(ctx.config.failover_wait_timeout)
+        && !ctx.view.main.is_some_and(|node| ctx.shared.segment.nodes.get(node).probe.has_rejoined)
 }
 
 /// Lets a statement wait if it needs the primary that may still come.
@@ -33,28 +34,22 @@ pub(crate) fn await_primary_after_demotion(
 ) -> Result<(), Halt> {
     let is_bound = core.requests.sync_group_node().is_some()
         || core.state.transaction().is_some_and(|tx| tx.write_node().or(tx.failed_on()).is_some());
-    if is_demotion_recent(ctx)
-        && !is_bound
-        && needs_primary(ctx, core, query, write)
-        && ctx.can_keep_waiting()
-    {
+    if is_demotion_recent(ctx) && !is_bound && needs_primary(core, query, write) && ctx.can_keep_waiting() {
         return Err(wait_for(ctx, &core.requests, ClusterChange::Primary));
     }
     Ok(())
 }
 
-fn needs_primary(ctx: &Ctx<'_>, core: &Core, query: &ParsedQuery, write: WriteKind) -> bool {
-    let has_rejoined =
-        ctx.view.main.is_some_and(|node| ctx.shared.segment.nodes.get(node).probe.has_rejoined);
-    let may_write = !has_rejoined && core.state.writes().last_commit() != LastCommit::None;
+fn needs_primary(core: &Core, query: &ParsedQuery, write: WriteKind) -> bool {
+    let has_written = core.state.writes().last_commit() != LastCommit::None;
     let writes = write >= WriteKind::NamedTables;
     if let Some(tx) = core.state.transaction() {
-        return !tx.is_read_only() && (writes || may_write);
+        return !tx.is_read_only() && (writes || has_written);
     }
     let needs_it = |statement: &Statement| match statement.kind {
         // A standby rejects SERIALIZABLE.
         Kind::Begin(options) if options.isolation == Some(Isolation::Serializable) => true,
-        Kind::Begin(options) => options.read_only.map_or(may_write, |read_only| !read_only),
+        Kind::Begin(options) => options.read_only.map_or(has_written, |read_only| !read_only),
         // Many functions only count as writes. If one does write, the standby rejects it, and `read_only_error.rs` lets it wait.
         Kind::Select => false,
         _ => writes,
